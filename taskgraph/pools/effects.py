@@ -20,7 +20,6 @@ from typing import Any
 import numpy as np
 import xxhash
 
-from taskgraph.core.system.origin import is_of_program
 from taskgraph.pools.awaited import cells_of, name_in
 from taskgraph.pools.calls import name_of
 from taskgraph.pools.generators import codes_within, is_own_generator, state_of
@@ -28,6 +27,7 @@ from taskgraph.pools.host_blobs import BlobView
 from taskgraph.pools.input_files import ReadFiles
 from taskgraph.pools.lasting import LastingGenerators
 from taskgraph.pools.messages import POSITION, CallEffects, PackedCall
+from taskgraph.pools.parts import own_attributes
 from taskgraph.pools.pickling import CACHED_FUNCTION, CallContents, digest_of_array
 from taskgraph.state import random_state
 from taskgraph.state.emptied_files import collect_writes
@@ -175,15 +175,9 @@ def _watch_part(value: Any, part: str, most_bytes: float) -> Callable[[], bool]:
     if part[:1] == "[" and issubclass(type(value), dict):
         has_changed = _watch(old := value.get(key), 1, most_bytes)
         return lambda: not _is_same(value.get(key), old) or has_changed()
-    if part[:1] == "." and key in (attributes := _own_attributes(value)):
+    if part[:1] == "." and key in (attributes := own_attributes(value)):
         return _watch(SimpleNamespace(**{key: attributes[key]}), 1, most_bytes)
     return _watch(value, 2, most_bytes)
-
-
-def _own_attributes(value: object) -> dict[str, Any]:
-    """Return no attributes of a library's object, which may fill caches of its own."""
-    is_own = type(value) is SimpleNamespace or is_of_program(type(value).__module__)
-    return getattr(value, "__dict__", {}) if is_own else {}
 
 
 def _watch(value: Any, depth: int = 0, most_bytes: float = math.inf) -> Callable[[], bool]:
@@ -206,7 +200,7 @@ def _watch(value: Any, depth: int = 0, most_bytes: float = math.inf) -> Callable
     if issubclass(cls, set):
         return partial(set(value).__ne__, value)
     if not issubclass(cls, list | dict):
-        attributes = _own_attributes(value) if depth else {}  # only its public arrays can be told from a cache
+        attributes = own_attributes(value) if depth else {}  # only its public arrays can be told from a cache
         parts = [
             _watch(one, 0, most_bytes)
             for name, one in attributes.items()

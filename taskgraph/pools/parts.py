@@ -14,11 +14,12 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import PurePath
-from types import CodeType, FunctionType, ModuleType
+from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
 
+from taskgraph.core.system.origin import is_of_program
 from taskgraph.pools.messages import Traits, Variable
 from taskgraph.pools.pickling import CallContents, CallPickler, is_importable
 
@@ -64,6 +65,12 @@ class CallPart:
 def objects_in(pickler: CallPickler) -> Memo:
     """Return the objects with an identity that a pickler has copied."""
     return {key: entry for key, entry in pickler.memo.copy().items() if has_identity(entry[1])}
+
+
+def own_attributes(value: object) -> dict[str, Any]:
+    """Return the attributes of an object, unless a library defines it, which may keep caches there."""
+    is_own = type(value) is SimpleNamespace or is_of_program(type(value).__module__)
+    return getattr(value, "__dict__", {}) if is_own else {}
 
 
 def has_identity(value: Any) -> bool:

@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from importlib import import_module
 from pathlib import PurePath
 from tempfile import TemporaryDirectory
-from types import FunctionType, ModuleType, SimpleNamespace
+from types import FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -33,7 +33,7 @@ from taskgraph.pools.adapters.settings import LIBRARY_SETTINGS, WITHOUT_EFFECT
 from taskgraph.pools.imports import ImportHook
 from taskgraph.pools.keys import KeyPickler
 from taskgraph.pools.messages import Content, PackedCall, Place, Setting, Step, Variable
-from taskgraph.pools.parts import Memo, objects_in
+from taskgraph.pools.parts import Memo, objects_in, own_attributes
 from taskgraph.pools.pickling import SCALARS, CallPickler, bytes_of, digest_of_array, is_importable, load_referring
 from taskgraph.pools.places import MISSING, OF_LIBRARY, value_at
 from taskgraph.pools.sources import own_modules
@@ -139,8 +139,7 @@ class _Packer:
 def _parts_of(value: Any) -> dict[Step, Any]:
     if issubclass(type(value), dict):
         return {(key,): one for key, one in value.items() if type(key) in SCALARS}
-    is_own = type(value) is SimpleNamespace or is_of_program(type(value).__module__)
-    return dict(getattr(value, "__dict__", ())) if is_own and not isinstance(value, type) else {}
+    return {} if isinstance(value, type) else dict(own_attributes(value).items())
 
 
 def _of_libraries(assigned: Iterable[Place]) -> list[Place]:

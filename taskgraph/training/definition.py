@@ -106,7 +106,7 @@ class TrainerDefinition(GraphDefinition):
         roots = {name: one for name, one in roots.items() if name not in _NO_DIFFERENCE}
         for name in "data", "eval_data":
             # A library's object is compared as a whole, with all options of the script that the dataset in it holds.
-            while type(subset := roots[name]) is Subset:
+            while isinstance(subset := roots[name], Subset) and type(subset).__module__ == Subset.__module__:
                 roots |= {name: "a Subset", f"{name}.indices": subset.indices, f"{name}.dataset": subset.dataset}
                 name += ".dataset"
         # As with any namespace, its attributes count only if the code mentions them.

@@ -90,7 +90,7 @@ def loaded_after(code: types.CodeType, offset: int) -> Iterator[tuple[bool, str,
     Each item says whether the variable is global, and has its name and the part that is used: ".b" for ``a.b``, "[b"
     for ``a["b"]``, or else nothing.
     """
-    assigned, operations = set(), [*_operations(code, after=offset), ("", None)]
+    assigned, operations = set(), [*_operations(code, after=offset), ("", "")]
     for (name, argument), (then, part), (last, _) in zip(operations, operations[1:], operations[2:], strict=False):
         if name in ("STORE_GLOBAL", "STORE_NAME", "STORE_DEREF"):
             assigned.add(argument)
