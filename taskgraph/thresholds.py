@@ -148,8 +148,3 @@ LONG_RESULT_BYTES = 64 << 10
 """A buffer of this size in a result is sent from its own memory. Shorter ones share a message."""
 EAGER_RESULT_BYTES = 1 << 20
 """Results of up to this size in all are sent without asking whether they fit."""
-
-# ---- scripts ----
-
-SHORT_SCRIPT_S = 60.0
-"""A script without ``checkpoint=`` saves nothing before it has run for this long, unless it is stopped."""

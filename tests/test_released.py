@@ -24,6 +24,7 @@ WITH_TORCH = [sample for sample in SAMPLES if imports_torch(samples.HERE / "prog
 OTHER_DEFAULTS = {
     "option protect_every = 1": "option protect_every = None",
     "option balance = 0": "option balance = None",
+    "option backups = 0": "option backups = None",
     "option strict = 0": "option strict = 1",
 }
 """Defaults that have changed without changing the result of any program."""

@@ -10,7 +10,7 @@
 
 A short script must leave no trace. So an entry is *closed* at first: it does not exist, and the small files that go
 with checkpoints are held back in memory. The root opens it for the first checkpoint, or once the script has run for
-`thresholds.SHORT_SCRIPT_S`. The other ranks follow when they see it. `taskgraph.core.stored.default_entry` chooses it.
+`SHORT_SCRIPT_S`. The other ranks follow when they see it. `taskgraph.core.stored.default_entry` chooses it.
 
 Sweepers use this module too, so it does not import NumPy.
 """
@@ -24,21 +24,21 @@ import shutil
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from taskgraph import thresholds
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.store_errors import converted_errors
 from taskgraph.core.system import invocation
-from taskgraph.core.system.origin import own_work
 from taskgraph.errors import CheckpointError
 
 log = logging.getLogger(__name__)
 
 FOLDER = ".taskgraph-checkpoints"
 COMMAND, OWNER = ".command.", ".owner."
+SHORT_SCRIPT_S = 60.0
+"""A script saves nothing before it has run for this long, unless it is stopped."""
 _SKEW_S = 1.0
 """By how much the ranks may disagree on whether the script is short, at the end of a job."""
 _PATIENCE_S = 10.0
@@ -46,7 +46,7 @@ _PATIENCE_S = 10.0
 _REMEDY = "Pass checkpoint= or set TASKGRAPH_CHECKPOINT to a place that all hosts can write to, or 'off' to do without"
 
 
-class Entry(NamedTuple):
+class FolderEntry(NamedTuple):
     """An entry, what identifies this process's command, launch and attempt in it, and whether it is to be created."""
 
     path: Path
@@ -68,7 +68,7 @@ def folder() -> Path:
 
 def entries(pattern: str) -> list[Path]:
     """Return the entries whose names match a glob pattern."""
-    with own_work(), suppress(OSError):
+    with _own_work(), suppress(OSError):
         return list(folder().glob(pattern))
     return []
 
@@ -87,11 +87,15 @@ class DefaultFolder:
     finished
         The names of the jobs that this run has finished.
     has_lost_ranks
-        Whether a rank has died, and so will never remove its file from `Entry.running`.
+        Whether a rank has died, and so will never remove its file from `FolderEntry.running`.
     """
 
     def __init__(self) -> None:
-        self.entry: Entry | None = None
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget the entry. A forked process that starts jobs is a run of its own."""
+        self.entry: FolderEntry | None = None
         self.began = time.monotonic()
         self.is_root = self.has_lost_ranks = False
         self.finished: set[str] = set()
@@ -102,11 +106,11 @@ class DefaultFolder:
     @property
     def wait_s(self) -> float:
         """For how long the script will still count as short."""
-        return 0.0 if self._is_open else max(self.began + thresholds.SHORT_SCRIPT_S - time.monotonic(), 0.0)
+        return 0.0 if self._is_open else max(self.began + SHORT_SCRIPT_S - time.monotonic(), 0.0)
 
     def note_stop(self) -> None:
         """Note that the script is asked to stop. A job that finishes first is then saved too."""
-        self.began = min(self.began, time.monotonic() - thresholds.SHORT_SCRIPT_S)
+        self.began = min(self.began, time.monotonic() - SHORT_SCRIPT_S)
 
     def has(self, path: str) -> bool:
         """Return whether a path lies in the entry."""
@@ -154,7 +158,7 @@ class DefaultFolder:
         entry = self.entry
         if not (self._is_open or self.is_root or self._await_entry(_PATIENCE_S)):
             raise CheckpointError(f"{entry.path}: this host does not share that directory with the others")
-        with self._lock, own_work(), converted_errors(str(entry.path), "write"):
+        with self._lock, _own_work(), converted_errors(str(entry.path), "write"):
             if self._is_open:
                 return
             if not os.path.isdir(entry.path):
@@ -173,7 +177,7 @@ class DefaultFolder:
         while not os.path.isdir(path) and time.monotonic() < until:
             time.sleep(0.05)
             for parent in path.parent.parent, path.parent:  # NFS remembers an absence until the parent is opened
-                with own_work(), suppress(OSError):
+                with _own_work(), suppress(OSError):
                     os.close(os.open(parent, os.O_RDONLY | os.O_DIRECTORY))
         self._is_unseen = not os.path.isdir(path) and not self.wait_s
         return os.path.isdir(path)
@@ -182,7 +186,7 @@ class DefaultFolder:
         """Raise `CheckpointError` if a new file, or else the whole folder, takes over half of the free space."""
         assert self.entry is not None
         home = self.entry.path.parent
-        with own_work(), converted_errors(str(home), "measure its size"):
+        with _own_work(), converted_errors(str(home), "measure its size"):
             used = 0 if nbytes else _size_of(home)
             room = (shutil.disk_usage(home).free + used) // 2
         if max(nbytes, used) > room:
@@ -204,7 +208,7 @@ class DefaultFolder:
         if self.entry is None or not self._is_open:
             return
         entry = self.entry
-        with own_work(), suppress(OSError):
+        with _own_work(), suppress(OSError):
             (entry.running / self._name).unlink()
             (shutil.rmtree if is_main and self.has_lost_ranks else os.rmdir)(entry.running)
             jobs = [one for one in entry.path.iterdir() if not one.name.startswith(".")]
@@ -214,7 +218,13 @@ class DefaultFolder:
             _remove_if_empty(entry.path.parent)
 
 
-def _create(entry: Entry) -> None:
+def _own_work() -> AbstractContextManager[None]:
+    from taskgraph.core.system.origin import own_work  # imports NumPy
+
+    return own_work()
+
+
+def _create(entry: FolderEntry) -> None:
     """Create an entry. It appears with its owner, so that no other run takes it."""
     home, draft = entry.path.parent, entry.path.with_name(f".{secrets.token_hex(8)}")
     while not os.path.isdir(draft):
@@ -253,14 +263,9 @@ def _size_of(home: Path) -> int:
     return total
 
 
-def _reset_in_child() -> None:
-    DefaultFolder.__init__(DEFAULT_FOLDER)  # a forked process that starts jobs is a run of its own
-
-
 def saves_work(config: Config) -> bool:
     """Return whether a job that fails now leaves a checkpoint."""
     return config.checkpoint is not None and (not config.has_default_checkpoint or not DEFAULT_FOLDER.wait_s)
 
 
 DEFAULT_FOLDER = DefaultFolder()
-os.register_at_fork(after_in_child=_reset_in_child)

@@ -68,6 +68,8 @@ class StoreFiles:
         self.former = None if place.former is None else f"{place.former}/{job}"
         self.has_objects = bool(place.protocols & OBJECT_STORES)
         self.is_local = place.is_local
+        if not DEFAULT_FOLDER.is_missing(self.path):  # import fsspec now, unless the script may end before it needs it
+            self.fs = place.fs
 
     @cached_property
     def fs(self) -> Any:

@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from taskgraph.config import Config, array_task
-from taskgraph.core.checkpoints.default_folder import COMMAND, DEFAULT_FOLDER, OWNER, Entry, entries, folder
+from taskgraph.core.checkpoints.default_folder import COMMAND, DEFAULT_FOLDER, OWNER, FolderEntry, entries, folder
 from taskgraph.core.checkpoints.heartbeat import find_live, first_heartbeat
 from taskgraph.core.checkpoints.place import anchored
 from taskgraph.core.checkpoints.store import CheckpointStore
@@ -43,6 +43,7 @@ def with_default_place(config: Config) -> Config:
     if DEFAULT_FOLDER.entry is None:
         with own_work():
             DEFAULT_FOLDER.entry = _choose(config)
+        os.register_at_fork(after_in_child=DEFAULT_FOLDER.reset)
     place = anchored(os.path.relpath(DEFAULT_FOLDER.entry.path, folder().parent), str(folder().parent))
     return replace(config, checkpoint=place)
 
@@ -57,7 +58,7 @@ def _stem() -> str:
     return default_name(path.parent.name if path.stem == "__main__" else path.stem)
 
 
-def _choose(config: Config) -> Entry:
+def _choose(config: Config) -> FolderEntry:
     attempt = SupervisedAttempt.of(config.supervised)
     launch = attempt.supervisor_id if attempt is not None else _launch_id()
     process = (attempt and attempt.supervisor()) or Process.current()
@@ -67,7 +68,7 @@ def _choose(config: Config) -> Entry:
     task = "" if config.array == "chain" else array_task(os.environ)
     command = invocation.digest((task, command_of(sources, invocation.inherited_environment())))
     owner = f"{launch} {process.pid} {process.start} {machine()}"
-    new = Entry(folder() / f"{_stem()}-{launch}", command, owner, f"{launch}.{attempt.number if attempt else 0}")
+    new = FolderEntry(folder() / f"{_stem()}-{launch}", command, owner, f"{launch}.{attempt.number if attempt else 0}")
     if not os.path.isdir(folder()):
         return new
     may_take = attempt is None or not attempt.number  # a relaunch has the snapshots of its own run
@@ -84,7 +85,7 @@ def _launch_id() -> str:
     return invocation.digest(launch)[:DIGITS]
 
 
-def _continued(new: Entry, resume: str, *, may_take: bool) -> Path | None:
+def _continued(new: FolderEntry, resume: str, *, may_take: bool) -> Path | None:
     """Return the existing entry that this launch has taken or now takes, or None."""
     existing = sorted(entries_of_script(), key=_written, reverse=True)
     same = [path for path in existing if (path / f"{COMMAND}{new.command}").exists()]

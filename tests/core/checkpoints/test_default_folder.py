@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.default_folder import FOLDER, DefaultFolder, Entry
+from taskgraph.core.checkpoints.default_folder import FOLDER, DefaultFolder, FolderEntry
 from taskgraph.errors import CheckpointError
 from tests.helpers import scripts
 
@@ -17,8 +17,7 @@ from tests.helpers import scripts
 HEAD = """\
 import os, signal, sys, time
 import taskgraph as tg
-from taskgraph import thresholds
-from taskgraph.core.checkpoints import schedule
+from taskgraph.core.checkpoints import default_folder, schedule
 from taskgraph.core.system.origin import own_work
 
 def planned(word):
@@ -26,7 +25,7 @@ def planned(word):
         return word in os.readlink("../plan").split()
 
 if planned("long"):
-    thresholds.SHORT_SCRIPT_S = schedule.FIRST_S = 0.0
+    default_folder.SHORT_SCRIPT_S = schedule.FIRST_S = 0.0
 TRIAL = int(os.environ.get("TRIAL", 0))
 
 def work(step, is_first=True):
@@ -231,7 +230,7 @@ def test_without_a_place_to_write_only_a_batch_job_stops(tmp_path, ranks):
 
 def test_the_folder_takes_at_most_half_of_the_free_space(tmp_path, monkeypatch):
     default = DefaultFolder()
-    default.entry = Entry(tmp_path / "entry", "", "", "")
+    default.entry = FolderEntry(tmp_path / "entry", "", "", "")
     (tmp_path / "of another run").write_bytes(bytes(1000))
     monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=1000))
     default.require_room(), default.require_room(500)
