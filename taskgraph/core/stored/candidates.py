@@ -92,7 +92,7 @@ def allow_fresh_start(
             f"{name}: {damaged[name]}. They were left untouched. Restore their files, give this job another name=, or "
             "start from scratch with resume='never', which abandons the old state"
         )
-    if config.resume == "require" and is_first:
+    if config.resume == "require" and is_first and not config.has_default_checkpoint:
         raise UsageError(f"resume='require', but {store.url} has no complete checkpoint of job {config.name!r}")
 
 

@@ -72,7 +72,8 @@ def _choose(config: Config) -> FolderEntry:
     if not os.path.isdir(folder()):
         return new
     may_take = attempt is None or not attempt.number  # a relaunch has the snapshots of its own run
-    path = once_on_host(("entry", command), lambda: _continued(new, config.resume, may_take=may_take))
+    resume = "auto" if task else config.resume  # other entries belong to the array's other tasks
+    path = once_on_host(("entry", command), lambda: _continued(new, resume, may_take=may_take))
     return new if path is None else new._replace(path=path, is_new=False)
 
 
@@ -92,10 +93,10 @@ def _continued(new: FolderEntry, resume: str, *, may_take: bool) -> Path | None:
     if own := owned_by(new.owner.split()[0], existing):
         return own
     if not same and resume in ("changed", "require") and may_take:
-        if len(existing) > 1:
-            names = ", ".join(invocation.shown(str(path)) for path in existing)
+        same = [path for path in existing if not _is_in_use(path, _owner_of(path)[1])]
+        if len(same) > 1:
+            names = ", ".join(invocation.shown(str(path)) for path in same)
             raise UsageError(f"resume={resume!r} could continue several jobs: pass one of {names} as checkpoint=")
-        same = existing
     return next((path for path in same if may_take and _take(path, new.owner)), None)
 
 

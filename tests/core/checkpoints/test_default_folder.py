@@ -177,6 +177,10 @@ def test_without_options_a_job_survives_a_lost_host_and_leaves_nothing(tmp_path)
     assert "total 435" in done.stdout
 
 
+def test_require_passes_over_a_job_that_was_too_short_to_be_saved(tmp_path):
+    assert Study(tmp_path, GRAPH).run(resume="require").status == 0
+
+
 def test_checkpoints_can_be_turned_off(tmp_path):
     study = Study(tmp_path, GRAPH.replace("epochs=30", "epochs=30, checkpoint=False"))
     assert (study.run("long raise").status, study.left) == (1, [])
