@@ -304,8 +304,16 @@ class JobNumber:
         return self.take(number)
 
     def entropy(self) -> int | None:
-        """On the root, return the entropy of the stored job that this one goes on from, if it has any."""
-        return None if self._going_on is None else self.beginning(self._number, self._going_on, 0).get(ENTROPY)
+        """On the root, return the entropy of the stored job that this one goes on from, if it has any.
+
+        The default folder lacks the jobs of a script's first minute. Their entropy follows from the series, so that
+        they compute the same results again, on which the stored jobs depend.
+        """
+        if self._going_on is not None:
+            return self.beginning(self._number, self._going_on, 0).get(ENTROPY)
+        if self._given.has_default_checkpoint and self._facts.series:
+            return int(invocation.digest((self._facts.series, self.place_in_program, len(self._jobs.started))), 16) >> 2
+        return None
 
     def guess(self, of_any_command: bool) -> int:
         """Return the number for `likely`."""

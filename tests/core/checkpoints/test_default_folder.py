@@ -177,6 +177,31 @@ def test_without_options_a_job_survives_a_lost_host_and_leaves_nothing(tmp_path)
     assert "total 435" in done.stdout
 
 
+def test_a_job_goes_on_although_it_depends_on_an_unseeded_one_that_was_not_saved(tmp_path):
+    first = """
+import random
+
+class Draw(tg.Task):
+    def init(self, framework):
+        self.drawn = random.randrange(10**9)
+
+    def set_epoch(self, ctx, epoch):
+        pass
+
+    def exit(self):
+        return self.drawn
+
+draw = tg.Job("draw", num_tasks=1, epochs=1)
+draw.set_task_builder(lambda task_id: Draw())
+draw.start()
+print(TRIAL := draw.results[0])
+"""
+    study = Study(tmp_path, first + GRAPH)
+    drawn = int(study.run("stop").stdout.split()[0])
+    assert goes_on(done := study.run(), 435 + 30 * drawn), done
+    assert int(study.run().stdout.split()[0]) != drawn
+
+
 def test_require_passes_over_a_job_that_was_too_short_to_be_saved(tmp_path):
     assert Study(tmp_path, GRAPH).run(resume="require").status == 0
 
