@@ -171,3 +171,20 @@ def test_objects_have_the_same_bits_after_the_loss_of_a_host(mpirun, capsys):
     done = mpirun.run(RING, ranks=3, env=env, ulfm=True)
     assert "takes over" in done.stderr, done
     assert (done.status, sorted(done.stdout.splitlines())) == (0, undisturbed), done
+
+
+@pytest.mark.parametrize("code", [np, property(len), type("Local", (), {})], ids=["module", "property", "class"])
+def test_a_protected_object_may_hold_code_in_a_job_with_checkpoints(tmp_path, code):
+    class Counter(tg.Task):
+        def init(self, framework):
+            self.state = framework.protect("state", {"code": code, "count": 0})
+
+        def set_epoch(self, ctx, epoch):
+            ctx.compose(lambda ins, outs: self.state.update(count=self.state["count"] + 1))
+
+        def exit(self):
+            return self.state["count"]
+
+    job = tg.Job("code", num_tasks=1, epochs=3, checkpoint=tmp_path, rehearse=True)
+    job.set_task_builder(lambda task_id: Counter())
+    assert (job.start(), list(job.results)) == (0, [3])

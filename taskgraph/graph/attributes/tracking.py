@@ -25,7 +25,7 @@ from taskgraph.graph.replicated import replicated_of
 from taskgraph.graph.wording import for_graph
 from taskgraph.state import files, kinds
 from taskgraph.state.adapter import SCRATCH_OBJECTS, adapter_of
-from taskgraph.state.attributes import ATOMS, attributes_of
+from taskgraph.state.attributes import attributes_of
 from taskgraph.state.globals import Globals, Way
 from taskgraph.state.packed import Packed
 from taskgraph.state.roles import is_handle, is_value
@@ -323,9 +323,13 @@ def _is_named(node: Node) -> bool:
     return node.kind is kinds.OBJECT or (type(node.value) is dict and len(node.value) < 100)
 
 
+_SETTINGS = (int, float, np.float64, complex, str, bytes, bool, type(None), range)
+"""Plain pickle has to take them, so classes, modules and other code are left out."""
+
+
 def _is_setting(value: object) -> bool:
     items = value if type(value) is tuple and len(value) < 10 else (value,)
-    return all(type(one) in (*ATOMS, np.float64) and is_value(one) for one in items)
+    return all(type(one) in _SETTINGS and is_value(one) for one in items)
 
 
 def _is_on_device(node: Node) -> bool:
