@@ -239,7 +239,7 @@ def test_the_plan_of_the_memory_counts_a_buffer_that_has_not_changed_yet(tmp_pat
     script.write_text("from tests.helpers.graph_programs import main\nmain()\n")
     options = {"within": with_free_memory(tmp_path, 170), "env": {"PYTHONPATH": str(Path(__file__).parents[2])}}
     done = run(script, program.write(), flags=["--oversubscribe"], **options)
-    assert done.status == 0 and re.search(f"may run out of memory: .*{CANDIDATES}", done.stderr), done
+    assert done.status == 0 and re.search(f"do not fit into memory.*{CANDIDATES}", done.stderr), done
     done = run(script, program.with_line("tg.scratch(self.x)").write(), flags=["--oversubscribe"], **options)
     assert done.status == 0 and "memory" not in done.stderr, done
 

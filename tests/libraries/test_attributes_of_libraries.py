@@ -84,6 +84,7 @@ def test_a_job_that_resumes_has_the_plain_result(program, caplog):
 @pytest.mark.parametrize("package", sorted({name.partition("-")[0] for name in PROGRAMS}))
 def test_survivors_and_heirs_have_the_plain_result_after_a_kill(package, mpirun, tmp_path, monkeypatch):
     need(package)
+    monkeypatch.setenv("SB3_LOGDIR", str(tmp_path))  # or each call of learn leaves a temporary directory
     monkeypatch.chdir(tmp_path)
     assert wrong_after_kill({name: one for name, one in PROGRAMS.items() if name.startswith(package)}, mpirun) == []
 
