@@ -100,7 +100,7 @@ def test_a_large_task_that_has_logged_values_is_taken_over(tmp_path):
 
 @pytest.mark.soak
 def test_a_graph_that_may_not_fit_and_has_no_store_is_warned(tmp_path):
-    done = graph(tmp_path, within=with_free_memory(tmp_path, 150))
+    done = graph(tmp_path, checkpoint="off", within=with_free_memory(tmp_path, 150))
     assert_right(done, 2)
     warning = r"may run out of memory: host \S+ needs 1\d\d MiB of memory \(.*\), and has 9\d MiB\. Set checkpoint="
     assert len(re.findall(warning, done.stderr)) == 1, done

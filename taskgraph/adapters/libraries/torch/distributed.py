@@ -14,13 +14,21 @@ from taskgraph.state.register import scratch
 
 
 class Replicated(Kind):
-    """`DistributedDataParallel`. All but its module is made again."""
+    """`DistributedDataParallel`. All but its module and one flag is made again."""
 
     is_fixed = True
 
     def parts(self, value: Any) -> Parts:
         """Return the module."""
         return [(".module", value.module)]
+
+    def content(self, value: Any) -> Any:
+        """Return whether the next forward pass broadcasts the buffers. After `no_sync` or `no_grad` it does not."""
+        return value.require_forward_param_sync
+
+    def fill(self, value: Any, content: Any) -> None:
+        """Set that flag. Older checkpoints have None."""
+        value.require_forward_param_sync = content is not False
 
     @staticmethod
     def named_state(value: Any) -> dict[str, object]:
