@@ -60,8 +60,8 @@ def run_job(place):
     """Run one rank of the job."""
     logging.basicConfig(format="%(message)s")
     logging.getLogger("taskgraph.core.checkpoints.rounds").setLevel(logging.INFO)
-    job = tg.Job("checkpoint", TASKS, epochs=EPOCHS, ranks_per_host=1, progress="off",
-                 checkpoint=place, checkpoint_every=EVERY, resume="never")  # fmt: skip
+    job = tg.Job("checkpoint", TASKS, epochs=EPOCHS, ranks_per_host=1, backups=0, progress="off",
+                 checkpoint=place or False, checkpoint_every=EVERY, resume="never")  # fmt: skip
     job.set_task_builder(lambda task_id: Worker())
     return job.start()
 

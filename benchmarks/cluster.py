@@ -75,15 +75,19 @@ def count_bytes():
         return sent[5::2] / [size for _, size in patterns]
 
     allreduce, allgather, broadcast = ("allreduce", MIB), ("allgather", 64 * KIB), ("broadcast", MIB)
-    graph, by_hand = (most_sent(32, [allreduce, allgather], by_hand=hand, ranks_per_host=8) for hand in (False, True))
+    graph, by_hand = (
+        most_sent(32, [allreduce, allgather], by_hand=hand, ranks_per_host=8, backups=0) for hand in (False, True)
+    )
     found = row("all-reduce of 1 MiB, 32 ranks on 4 hosts: arrays sent", graph[0], by_hand[0])
     found |= row("all-gather of 64 KiB, 32 ranks on 4 hosts: pieces sent", graph[1], by_hand[1])
     (on_eight,) = most_sent(8, [allreduce], by_hand=True)
-    (graph,) = most_sent(8, [allreduce], 24, ranks_per_host=1)
+    (graph,) = most_sent(8, [allreduce], 24, ranks_per_host=1, backups=0)
     found |= row("all-reduce of 1 MiB, 24 tasks on 8 ranks: arrays sent", graph, on_eight)
     (graph,) = most_sent(8, [allreduce], 32, ranks_per_host=2, backups=1, faults="kill rank=3 epoch=2")
     found |= row("all-reduce of 1 MiB, 32 tasks on 8 ranks after a death: arrays sent", graph, on_eight)
-    (graph,), (by_hand,) = (most_sent(16, [broadcast], by_hand=hand, ranks_per_host=1) for hand in (False, True))
+    (graph,), (by_hand,) = (
+        most_sent(16, [broadcast], by_hand=hand, ranks_per_host=1, backups=0) for hand in (False, True)
+    )
     return found | row("broadcast of 1 MiB, 16 ranks: arrays sent", graph, by_hand)
 
 
@@ -91,7 +95,7 @@ def count_latencies():
     def in_series(wire, ranks, patterns, by_hand, **options):
         """Return the latencies in an epoch of each pattern, over 16 epochs that follow 8 of the same."""
         epochs = [pattern for pattern in patterns for _ in range(24)] + [("halo", 8)] * 2
-        run = Run(epochs, ranks, by_hand, delay_s=DELAY_S, options={"ranks_per_host": 1, **options})
+        run = Run(epochs, ranks, by_hand, delay_s=DELAY_S, options={"ranks_per_host": 1, "backups": 0, **options})
         began = readings(ranks, run, flags=["-x", f"LD_PRELOAD={wire}"]).mean(axis=0)
         return [(began[24 * at + 24] - began[24 * at + 8]) / 16 / DELAY_S for at in range(len(patterns))]
 

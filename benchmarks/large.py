@@ -82,6 +82,7 @@ def launch(way, kind, size, steps, event="", *, ranks=2, folder=None, flags=(), 
         supervised = [sys.executable, "-m", "taskgraph", "run", "-n", str(ranks), *flags, *arguments]
         command = mpirun.command(ranks, arguments) if way == "plain" else supervised
         environ = mpirun.environment(psutil.Process().environ(), Path(temporary)) | {"LARGE": folder, "EVENT": event}
+        environ |= {"TASKGRAPH_CHECKPOINT": "off", "TASKGRAPH_BACKUPS": "0"}
         environ |= {f"TASKGRAPH_{name.upper()}": value for name, value in options.items()} | dict(env)
         found, before, job = collections.defaultdict(list), memory_of([]), []
         with subprocess.Popen(command, cwd=folder, env=environ, stdout=output, stderr=output) as launcher:
@@ -248,6 +249,7 @@ def peak_of_hosts(size, **options):
     """Run the graph. Return the most memory that any of its hosts has had."""
     with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
         environ = mpirun.environment(psutil.Process().environ(), Path(folder))
+        environ |= {"TASKGRAPH_CHECKPOINT": "off", "TASKGRAPH_BACKUPS": "0"}
         environ |= {f"TASKGRAPH_{name.upper()}": value for name, value in (options | {"directory": directory}).items()}
         command = [sys.executable, "-m", "taskgraph", "run", "-n", "4", "--oversubscribe", "--no-replace", GRAPH]
         log, most, deadline = Path(folder, "log"), 0, time.monotonic() + 600

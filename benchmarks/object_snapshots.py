@@ -123,7 +123,9 @@ def measure(program, name, options, *, checkpoint):
     arguments = program, name, str(0 if options.in_steps else options.items), str(options.items)
     command = mpirun.command(1, [os.path.abspath(__file__), "rank", *arguments])
     with tempfile.TemporaryDirectory() as directory:
-        environ = os.environ | {"TASKGRAPH_PROGRESS": "off"} | ({"TASKGRAPH_CHECKPOINT": "saved"} if checkpoint else {})
+        environ = (
+            os.environ | {"TASKGRAPH_PROGRESS": "off"} | {"TASKGRAPH_CHECKPOINT": "saved" if checkpoint else "off"}
+        )
         done = subprocess.run(command, env=environ, cwd=directory, capture_output=True, text=True, timeout=1800)
     if done.returncode:
         sys.exit(done.stderr)
