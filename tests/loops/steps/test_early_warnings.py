@@ -186,7 +186,7 @@ def test_trials_leave_no_trace_in_a_job_without_failures(tmp_path):
     """
     plain = run(script_in(tmp_path / "plain", source), ranks=None, env=ENV | {"PLAIN": ""})
     assert "5 5 5 True 5 []" in plain.stdout, plain
-    assert run(script_in(tmp_path / "tried", source), ranks=None, env=ENV).stdout == plain.stdout
+    assert run(script_in(tmp_path / "tried", source), ranks=None, env=ENV, strict=0).stdout == plain.stdout
 
 
 def test_a_copy_is_made_only_if_all_ranks_of_the_host_could_make_one(monkeypatch):
