@@ -63,6 +63,8 @@ class KeeperSpec:
         The process that relaunches the job if its launcher exits early, or None if it does not run on this machine.
     writes_checkpoints
         Whether the job writes checkpoints, so that it can stop early.
+    has_default_checkpoint
+        Whether these go into the default folder, which may never show that the job has finished.
     ends_launcher
         Whether the keeper must terminate the launcher if all ranks of this host die. It would otherwise return 0.
     session
@@ -90,6 +92,7 @@ class KeeperSpec:
     supervisor: Process | None = None
     needs: ProgramNeeds = OF_GRAPHS
     writes_checkpoints: bool = False
+    has_default_checkpoint: bool = False
     ends_launcher: bool = False
     session: str = ""
     launch_id: str = ""

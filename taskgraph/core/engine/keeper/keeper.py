@@ -452,7 +452,8 @@ class Keeper:
             decision = None if self._failover is None else self._failover.newest
             return decision is None or self._spec.host in decision.ranks_of or self._host.launcher_gone()
         # The ranks of a job that has finished may have been killed before its final checkpoint was complete.
-        return self._ending.is_cut_short or (not self._ending.message and self._spec.writes_checkpoints)
+        keeps_final_state = self._spec.writes_checkpoints and not self._spec.has_default_checkpoint
+        return self._ending.is_cut_short or (not self._ending.message and keeps_final_state)
 
     def _prepare_rescue(self) -> None:
         """Import the rescue code in advance, since a failure of its file system may be what ends the job."""

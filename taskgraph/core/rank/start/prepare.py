@@ -169,6 +169,7 @@ def _spec(config: Config, site: Site, launch_id: str) -> KeeperSpec:
         launcher=launched_by,
         supervised=None if site.attempt is None else site.attempt.encode(),
         writes_checkpoints=config.checkpoint is not None,
+        has_default_checkpoint=config.has_default_checkpoint,
         ends_launcher=is_unwatched and is_whole_job and returns_0_without_ranks(launched_by, os.environ),
         session=os.environ.get("PMIX_SERVER_TMPDIR", "") if hides_loss else "",
         supervisor=None if site.attempt is None else site.attempt.supervisor(),
