@@ -31,6 +31,7 @@ from typing import NamedTuple
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.store_errors import converted_errors
 from taskgraph.core.system import invocation
+from taskgraph.core.system.quota import quota_left
 from taskgraph.errors import CheckpointError
 
 log = logging.getLogger(__name__)
@@ -84,6 +85,8 @@ class DefaultFolder:
         When the script started, by `time.monotonic`. The ranks take the root's word for it.
     is_root
         Whether this process is the root of the running job.
+    drops_job
+        Whether the running job has finished while the script was short, so that nothing of it will be saved.
     finished
         The names of the jobs that this run has finished.
     has_lost_ranks
@@ -97,7 +100,7 @@ class DefaultFolder:
         """Forget the entry. A forked process that starts jobs is a run of its own."""
         self.entry: FolderEntry | None = None
         self.began = time.monotonic()
-        self.is_root = self.has_lost_ranks = False
+        self.is_root = self.has_lost_ranks = self.drops_job = False
         self.finished: set[str] = set()
         self._is_open = self._is_unseen = self._has_warned = False
         self._held: dict[str, Callable[[], object]] = {}
@@ -132,7 +135,7 @@ class DefaultFolder:
     def end_job(self, path: str, but: str) -> None:
         """Drop the postponed writes to the directory of a job that has ended, except those to one file."""
         with self._lock:
-            self.is_root = False
+            self.is_root = self.drops_job = False
             self._held = {
                 one: write for one, write in self._held.items() if one.endswith(but) or not one.startswith(f"{path}/")
             }
@@ -150,7 +153,8 @@ class DefaultFolder:
             return True
         if not self.is_root and self.wait_s <= _SKEW_S:
             self._await_entry(3 * _SKEW_S)
-        return self.open_if_due()
+        self.drops_job = not self.open_if_due()
+        return not self.drops_job
 
     def open(self) -> None:
         """Open the entry, and make the postponed writes. Raises CheckpointError."""
@@ -188,10 +192,11 @@ class DefaultFolder:
         home = self.entry.path.parent
         with _own_work(), converted_errors(str(home), "measure its size"):
             used = 0 if nbytes else _size_of(home)
-            room = (shutil.disk_usage(home).free + used) // 2
+            free = shutil.disk_usage(home).free
+            room = ((free if nbytes else min(free, quota_left(home))) + used) // 2  # only the root asks the server
         if max(nbytes, used) > room:
             raise CheckpointError(
-                f"{home} may take half of the free space, which is {room >> 20} MiB, and the checkpoints need more"
+                f"the checkpoints need more than half of the free space or quota at {home}, which is {room >> 20} MiB"
             )
 
     def failed(self, why: object) -> str:

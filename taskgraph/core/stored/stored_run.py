@@ -189,7 +189,7 @@ class StoredRun:
             DEFAULT_FOLDER.finished |= {config.name} if config.has_default_checkpoint else set()
 
     def _before_exit(self, tasks: Sequence[Replica], status: int) -> None:
-        if self._note is not None:
+        if self._note is not None and not DEFAULT_FOLDER.drops_job:
             self._note.finish(tasks, status)
         # ``exit`` also runs when a job only returns stored results, so the files that it opens count as the driver's.
         if FILE_USE.current is self._of_job:

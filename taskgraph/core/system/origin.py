@@ -66,6 +66,7 @@ def add_package_of(code: object) -> None:
     if (package := package_of(code)) and package not in _own_packages:
         was_library = not is_of_program(package)
         _own_packages.add(package)
+        _of_libraries.clear()
         if was_library:
             forget_all()
 
@@ -210,9 +211,20 @@ def _installed_from_sources(site: str) -> frozenset[str]:
     return frozenset(found)
 
 
+_of_libraries: dict[str, int] = {}
+"""The ids of the modules that `source_files` has passed over. Each job asks several times, about thousands of them."""
+
+
 def source_files(modules: Iterable[str]) -> Iterator[tuple[str, str]]:
     """Yield the name and the absolute path of each module that belongs to the program."""
-    for name in filter(is_of_program, modules):
-        path = getattr(sys.modules.get(name), "__file__", None)
+    for name in modules:
+        module = sys.modules.get(name)
+        if _of_libraries.get(name) == id(module):
+            continue
+        if not is_of_program(name):
+            if getattr(module, "__spec__", None) is not None:  # else its file may still be set
+                _of_libraries[name] = id(module)
+            continue
+        path = getattr(module, "__file__", None)
         if isinstance(path, str) and not name.startswith("__editable__"):  # pip's finder of a package
             yield name, os.path.abspath(path)

@@ -236,10 +236,10 @@ def test_equal_commands_at_the_same_time_have_entries_of_their_own(tmp_path):
             study.plan(then)
             return [job.finish(scripts.LIMIT_S) for job in jobs]
 
-    failed = side_by_side("long raise", lambda job: job.wait(0), "")
+    failed = side_by_side("long raise", lambda job: job.wait(0.01), "")
     assert [done.status for done in failed] == [1, 1]
     assert len(list(study.home.glob(f"{FOLDER}/study-*"))) == 2
-    resumed = side_by_side("wait", lambda job: "half way" in job.stdout or job.wait(0), "")
+    resumed = side_by_side("wait", lambda job: "half way" in job.stdout or job.wait(0.01), "")
     assert all(map(goes_on, resumed)), resumed
     assert study.left == []
 
@@ -267,4 +267,27 @@ def test_the_folder_takes_at_most_half_of_the_free_space(tmp_path, monkeypatch):
         default.require_room(501)
     (tmp_path / "more").write_bytes(bytes(2))
     with pytest.raises(CheckpointError, match="half of the free space"):
+        default.require_room()
+
+
+REPORTS = {
+    "quota": "Disk quotas for user me (uid 7): \n     Filesystem  blocks   quota   limit   grace   files\n"
+    "          /home      96     100     200               3\n",
+    "lfs": "/a/long/path/on/lustre\n                     96       0     100       -       3       0       0       -\n",
+}
+
+
+@pytest.mark.parametrize("tool", REPORTS)
+def test_the_folder_takes_at_most_half_of_the_quota(tmp_path, monkeypatch, tool):
+    (tmp_path / "report").write_text(REPORTS[tool])
+    (tmp_path / tool).write_text(f"#!/bin/sh\n/bin/cat {tmp_path}/report\n")
+    (tmp_path / tool).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    default = DefaultFolder()
+    default.entry = FolderEntry(tmp_path / "folder" / "entry", "", "", "")
+    default.entry.path.mkdir(parents=True)
+    (default.entry.path / "state").write_bytes(bytes(4096))
+    default.require_room()
+    (default.entry.path / "more").write_bytes(bytes(2))
+    with pytest.raises(CheckpointError, match="half of the free space or quota"):
         default.require_room()
