@@ -31,7 +31,7 @@ from taskgraph.core.snapshots.shared_memory import PackMemory
 from taskgraph.core.snapshots.shared_parts import contents_of, without_pieces
 from taskgraph.core.snapshots.slot_delta import Delta, DeltaHead, WrittenSnapshot, send_held
 from taskgraph.core.snapshots.slot_file import Form, StoredSnapshot
-from taskgraph.core.snapshots.slot_space import MemoryBesideDisk
+from taskgraph.core.snapshots.slot_space import MemoryBesideDisk, lack_for_backups, note_size
 from taskgraph.core.snapshots.slots import Refusal, SlotDir
 from taskgraph.core.snapshots.snapshot_writer import Landing, SnapshotWriter
 from taskgraph.core.system.transport import Transport
@@ -263,6 +263,9 @@ class HostSnapshots:
             )
         replica.load(content, self._slots.table.calls_done(found.slot), from_file=False)
         self._resumed[snapshot.task] = found
+        if replica.framework.parts is not None and replica.attributes is None and found.size > thresholds.LARGE_STATE:
+            note_size(self._slots.path, snapshot.task, found.size)
+            self._slots.has_new_claim = True
         return notes.committed_called_of(found.note)
 
     def _read(self, snapshot: StoredSnapshot, replica: Replica) -> Sequence[Stored] | Refusal:
@@ -305,6 +308,11 @@ class HostSnapshots:
         for taken in self._taken.values():
             for key in [key for key in taken if key[0] < commit_point.safe]:
                 del taken[key]
+
+    def lack_for_backups(self) -> str:
+        """Return why the host has no room for backups of a loop's large state, or an empty string."""
+        is_due, self._slots.has_new_claim = self._slots.has_new_claim, False
+        return lack_for_backups(self._slots.path) if is_due else ""
 
     def copy_of(self, action: do.Replicate) -> copies.OutgoingCopy | None:
         """Return a copy of a snapshot that contains only the blocks that the receiver lacks.

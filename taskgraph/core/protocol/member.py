@@ -163,6 +163,7 @@ class Member:
         self._grid = every or checkpoint_every
         self._first_plan = SnapshotPlan(every)
         self._exited: set[TaskId] = set()
+        self._keeps_backups = True
         self.phase = RankPhase.AWAY
         self.generation = -1
         self.boundary: Epoch = -1
@@ -255,6 +256,8 @@ class Member:
         history = {generation: at for generation, at in history.items() if generation <= decision.generation}
         self._snapshots = OwnSnapshots(decision, self._rank, self._host, held, history)
         self._tasks = self._snapshots.tasks
+        if not self._keeps_backups:
+            self._snapshots.give_up_backups()
 
         # If ranks of the previous generation ran past the epoch in which a task called `shutdown`, this generation
         # repeats the epochs up to that point. The decision then fixes where the job ends and with which status.
@@ -605,6 +608,13 @@ class Member:
         assert self.decision is not None
         self._snapshots.acked(task, self.decision.host_of[backup], boundary)
 
+    def _on_no_backups(self, source: Rank, data: bytes, actions: list[do.RankAction]) -> None:
+        if self._keeps_backups:
+            self._keeps_backups = False
+            self._snapshots.give_up_backups()
+            actions += [do.Send(rank, do.Topic.NO_BACKUPS) for rank in self._tree.place.neighbors if rank != source]
+            self._send_watermarks(actions)
+
     def _on_want_full_copy(self, source: Rank, data: bytes, actions: list[do.RankAction]) -> None:
         # If the snapshot has been freed in the meantime, a later boundary is safe and the backup no longer needs the
         # copy.
@@ -690,6 +700,7 @@ _HANDLERS = {
     do.Topic.WATERMARKS_DOWN: Member._on_watermarks_down,
     do.Topic.WRITTEN: Member._on_written,
     do.Topic.ACK: Member._on_ack,
+    do.Topic.NO_BACKUPS: Member._on_no_backups,
     do.Topic.WANT_FULL_COPY: Member._on_want_full_copy,
     do.Topic.OVER: Member._on_over,
     do.Topic.OVER_ACK: Member._on_over_ack,

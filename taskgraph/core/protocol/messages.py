@@ -86,6 +86,8 @@ class Topic(IntEnum):
     """To a backup: the header of a large snapshot copy, sent ahead of its blocks (`snapshots.long_copies`)."""
     WRITTEN = 27
     """To the children: whether a boundary has become safe by being written to disk (`DiskOutcome`)."""
+    NO_BACKUPS = 28
+    """To all neighbors in the tree: a host has no room for the default backup of a loop, so send no further copies."""
     REPLICATES = 30
     """To a neighbor in the tree of a replicated object: check that you have this object too (`agreement`).
 

@@ -181,13 +181,18 @@ class Replication:
 
     def acked(self, task: TaskId, by: Host, boundary: Epoch) -> None:
         """Record an acknowledgement of this generation."""
-        before = self._acked[task, by]
+        before = self._acked.get((task, by), boundary)
         if boundary >= self._decision.boundary and boundary > before:
             self._acked[task, by] = boundary
             self._num_acked[boundary] += 1
             self._num_acked[before] -= 1
             if not self._num_acked[before]:
                 del self._num_acked[before]
+
+    def give_up(self) -> None:
+        """Send no further copies, and wait for none. A boundary is then safe once this host has it."""
+        self._backups, self.remote = {task: {} for task in self._backups}, False
+        self._acked, self._num_acked = {}, Counter()
 
     def _send(self, snapshot: SnapshotId, host: Host, to: Rank) -> Sending:
         base = self._base.get((snapshot.task, host))
@@ -361,6 +366,10 @@ class OwnSnapshots:
     def acked(self, task: TaskId, by: Host, boundary: Epoch) -> None:
         """Record the acknowledgement of a backup."""
         self._replication.acked(task, by, boundary)
+
+    def give_up_backups(self) -> None:
+        """See `Replication.give_up`."""
+        self._replication.give_up()
 
     def free_below(self, safe: Epoch) -> None:
         """Forget the snapshots below the safe boundary, which the host frees."""

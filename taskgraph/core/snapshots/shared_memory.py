@@ -30,6 +30,7 @@ class PackMemory:
     def claim(self, nbytes: int, copies: int) -> None:
         """Raise `UsageError` unless the host has room for `copies` copies of `nbytes` bytes, besides its snapshots."""
         claim_shared_space(self._directory, nbytes, copies)
+        self._packs.host.has_new_claim = True
 
     def claim_to_resume(self, nbytes: int) -> None:
         """Raise `UsageError` unless the host has room to resume with `nbytes` bytes of shared state."""

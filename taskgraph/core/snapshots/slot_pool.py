@@ -222,11 +222,13 @@ class SlotPool:
     def claim(self, nbytes: int, copies: int, *, is_certain: bool) -> None:
         """Raise `UsageError` unless the host has room for `copies` snapshots of this size, besides other tasks'."""
         claim_space(self._slots.path, self._task, nbytes, copies, is_certain=is_certain)
+        self._slots.has_new_claim = True
 
     def claim_to_resume(self, nbytes: int, *, has_variables: bool) -> None:
         """Raise `UsageError` unless the host has room for a task whose checkpoint has this size."""
         if nbytes > thresholds.LARGE_STATE:
             claim_space_to_resume(self._slots.path, self._task, nbytes, 0 if has_variables else nbytes)
+            self._slots.has_new_claim = True
 
     @property
     def is_coming(self) -> bool:

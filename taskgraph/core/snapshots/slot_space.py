@@ -8,6 +8,7 @@ from pathlib import Path
 
 from taskgraph import thresholds
 from taskgraph.core.protocol.memory import Room
+from taskgraph.core.protocol.snapshot_plan import SLOTS
 from taskgraph.core.snapshots.slot_file import free_bytes
 from taskgraph.core.system.files import write_atomically
 from taskgraph.core.system.memory import available_memory
@@ -20,6 +21,9 @@ _ELSE = (
     "set TASKGRAPH_DIRECTORY to a local disk, pass snapshots='disk' or backups=0, run fewer tasks on each host, or "
     "exclude data that the program can recompute (tg.scratch)"
 )
+
+_WITH_BACKUP = 2 * SLOTS + 1
+"""The snapshots of a loop's task that a host keeps: its own, as many of another host, and one for a checkpoint."""
 
 _PER_RANK, _USABLE = 24 << 20, 0.97
 """The bytes that a rank allocates for itself once it runs, and the fraction of free memory that we count on."""
@@ -42,6 +46,8 @@ def claim_space(directory: Path, task: TaskId, nbytes: int, copies: int, *, is_c
     Uncertain claims are added up separately, so that they take no space from the certain ones.
     """
     used = _used(directory)
+    if is_certain:
+        note_size(directory, task, nbytes)
     claims = _share(directory, "claim" if is_certain else "guess", task, nbytes * copies)
     if lack := _lack(directory, sum(claims), used, used + available_memory()):
         raise _refusal(task, nbytes, copies, claims, lack)
@@ -54,9 +60,24 @@ def claim_space_to_resume(directory: Path, task: TaskId, nbytes: int, unmade: in
     """
     used = _used(directory)
     memory = _memory_to_resume(directory, task, used, unmade)
+    note_size(directory, task, nbytes)
     claims = _share(directory, "claim", task, 2 * nbytes)
     if lack := _lack(directory, sum(claims), used, memory):
         raise _refusal(task, nbytes, 2, claims, lack)
+
+
+def note_size(directory: Path, task: TaskId, nbytes: int) -> None:
+    """Tell `lack_for_backups` the size of a task's state."""
+    _share(directory, "backed", task, nbytes * _WITH_BACKUP)
+
+
+def lack_for_backups(directory: Path) -> str:
+    """Return why the states that have been claimed do not fit with one backup each, or an empty string if they do."""
+    if not (needed := sum(_shared(directory, "backed"))):
+        return ""
+    used = _used(directory)
+    lack = _lack(directory, needed, used, used + available_memory()).removesuffix(f", {_ELSE}")
+    return lack and f"a host would need {size(needed)} for snapshots, but {lack}"
 
 
 def _memory_to_resume(directory: Path, who: TaskId | str, used: int, unmade: int) -> int:
@@ -77,6 +98,7 @@ def claim_shared_space_to_resume(directory: Path, task: TaskId, nbytes: int) -> 
 
 
 def _claim_shared(directory: Path, nbytes: int, copies: int, used: int, memory: int) -> None:
+    _share(directory, "backed", "shared", nbytes * (SLOTS + 1))
     claims = _share(directory, "claim", "shared", nbytes * copies)
     if lack := _lack(directory, sum(claims), used, memory):
         others = f", and {size(sum(claims))} with the rest of their state" if len(claims) > 1 else ""
@@ -141,6 +163,10 @@ def _refusal(task: TaskId, nbytes: int, copies: int, claims: list[int], lack: st
 def _share(directory: Path, name: str, task: TaskId | str, number: int) -> list[int]:
     """Publish a number to the other tasks of the host. Return the numbers that all tasks have published so far."""
     write_atomically(directory / f"{name}-{task}", str(number))
+    return _shared(directory, name)
+
+
+def _shared(directory: Path, name: str) -> list[int]:
     return [int(path.read_text(encoding="utf-8")) for path in directory.glob(f"{name}-*")]
 
 

@@ -57,6 +57,8 @@ class SlotDir:
         self.path = path
         self.room = SLOTS
         """The number of slots per task. It is one higher if boundaries are held back, so that commits need not wait."""
+        self.has_new_claim = False
+        """Whether this process has claimed space for a large state since it last checked the room for backups."""
         self.table = table
         self.admits = table.admits
         """Returns True while a generation has not ended here. Call it before an acknowledgement, a contribution to a

@@ -107,6 +107,9 @@ class SnapshotStore(Protocol):
     def record(self, commit_point: CommitPoint) -> None:
         """Record a commit, and free the snapshots below its safe boundary."""
 
+    def lack_for_backups(self) -> str:
+        """Return why the host has no room for backups of a loop's large state, or an empty string."""
+
     def copy_of(self, action: do.Replicate) -> OutgoingCopy | None:
         """Return a copy with only the blocks that the receiver lacks, or None if the snapshot has been freed."""
 
@@ -191,6 +194,10 @@ class NoSnapshots:
 
     def record(self, commit_point: CommitPoint) -> None:
         """Do nothing."""
+
+    def lack_for_backups(self) -> str:
+        """Return nothing."""
+        return ""
 
     def copy_of(self, action: do.Replicate) -> OutgoingCopy | None:
         """Never called: all ranks share one host."""

@@ -33,7 +33,8 @@ def claim_shared(memory: SharedSnapshotMemory | None, nbytes: int, config: Confi
 
 
 def _backups(config: Config, hosts: int) -> int:
-    return min(config.backups_on(range(hosts)), hosts - 1)
+    """Return the number of backups that must fit. The engine gives the default one up if it does not."""
+    return min(config.backups or 0, hosts - 1)
 
 
 def _slots(backups: int) -> int:

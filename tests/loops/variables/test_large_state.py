@@ -299,3 +299,38 @@ def test_a_look_at_a_thread_does_not_keep_its_arrays_alive():
         assert step()() is None
     finally:
         gc.enable()
+
+
+SHORT_OF_MEMORY = """
+from taskgraph.core.snapshots import slot_space
+if comm.rank == 1:  # room for three snapshots, and not for those of the other host
+    slot_space.free_bytes = lambda directory: (100 << 20) - slot_space._used(directory)
+"""
+FOUR_STEPS = f"""
+    {STATE}
+    for step in {{steps}}(4):
+        {STEP}
+        die_once(rank=0) if step == 2 else None
+    total = u.sum(), v.sum()
+"""
+
+
+@pytest.mark.parametrize("kind", ["steps", "run"])
+def test_a_loop_does_without_its_default_backup_if_memory_is_short(tmp_path, kind):
+    body = FOUR_STEPS.format(steps="tg.steps" if kind == "steps" else "comm.steps")
+    if kind == "run":
+        body = body.replace("die_once(rank=0) if step == 2 else None", "")
+    start = "main(comm)" if kind == "steps" else "tg.run(main)"
+    source = f"{AT_ONCE}{SHORT_OF_MEMORY}def main(comm):{body}    print(comm.rank or total, flush=True)\n{start}\n"
+    u, v = [np.arange(1.5e6) + rank for rank in (0, 1)], np.ones((1000, 1500), order="F")
+    for step in range(4):
+        u = [one * 0.5 + (u[0][step] + u[1][step]) for one in u]
+        v += u[0][1]
+    done = run(write(tmp_path, source), ranks_per_host=1)
+    assert done.status == 0, done
+    assert str((u[0].sum(), v.sum())) in done.stdout
+    assert "the job continues without backups" in done.stderr
+    assert re.findall("goes on at (.*)", done.stderr) == (["step 2"] if kind == "steps" else [])
+    done = run(write(tmp_path, source), ranks_per_host=1, backups=1)
+    assert done.status == 1, done
+    assert "backups=0" in done.stderr

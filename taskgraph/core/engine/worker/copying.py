@@ -46,6 +46,8 @@ class Copying:
         The copies of this generation that wait for pieces of shared state.
     long
         The long copies that are on their way to this rank.
+    on_lack
+        Set if the job may do without backups. It gets a warning if this host has no room for them.
     """
 
     def __init__(
@@ -63,6 +65,8 @@ class Copying:
         self.outbox: dict[Rank, list[list[Any]]] = {}
         self.shared = SharedCopies(member, snapshots, transport)
         self.long = LongCopies(self._begin_copy)
+        self.on_lack: Callable[[str], None] | None = None
+        self._is_short = False
         self._awaits_copies = False
         """Whether the copies in `outbox` have to arrive before this rank reports its epoch."""
         self._arrived: ArrivedCopy | None = None
@@ -72,6 +76,21 @@ class Copying:
     def adopt(self) -> None:
         """Enter a generation. The copies that were on their way to this rank will never be completed."""
         self.long.give_up()
+        if self._is_short:  # the last generation may have ended before the member had heard of it
+            self._give_up_backups()
+
+    def _lacks_room(self) -> bool:
+        """Return whether this host neither sends nor stores copies. Their senders are told not to wait for it."""
+        if self.on_lack is not None and not self._is_short and (lack := self._snapshots.lack_for_backups()):
+            self.on_lack(
+                f"the job continues without backups, so a lost host costs the work since the last checkpoint: {lack}"
+            )
+            self._give_up_backups()
+        return self._is_short
+
+    def _give_up_backups(self) -> None:
+        self._is_short = True
+        self._inbox.queue.append((self._member.receive, (-1, Topic.NO_BACKUPS, b"")))
         self.shared = SharedCopies(self._member, self._snapshots, self._transport)
 
     def interrupted(self) -> None:
@@ -130,6 +149,8 @@ class Copying:
     @counts_as("saving")
     def replicate(self, action: do.Replicate) -> None:
         """Put the copy of a snapshot into the outbox. The blocks of a long copy are sent at once."""
+        if self._lacks_room():
+            return
         trace.reached("replicate.begin")
         began = time.monotonic()
         copy = self._snapshots.copy_of(action)
@@ -183,7 +204,9 @@ class Copying:
 
     def _begin_copy(self, head: DeltaHead) -> Landing | None:
         # Until this rank has prepared its backups, it may still release their slots.
-        return None if self._member.phase is RankPhase.RESTORING else self._snapshots.begin_copy(head)
+        if self._member.phase is RankPhase.RESTORING or self._lacks_room():
+            return None
+        return self._snapshots.begin_copy(head)
 
     @counts_as("saving")
     def receive(self, source: Rank, frames: list[Any]) -> None:
@@ -210,6 +233,9 @@ class Copying:
                 self._inbox.handle(self._copy, source, copy)
 
     def _copy(self, source: Rank, copy: ArrivedCopy) -> RankActions:
+        if self._lacks_room():
+            copy.discard()
+            return ()
         # A copy may be acknowledged only once this host has its shared pieces. While any copy is waiting, those without
         # pieces go through the same list, so that the copies of a task stay in order
         # (`taskgraph.core.protocol.shared_pieces`).

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
@@ -176,6 +177,8 @@ class Worker:
         copying = self._copying = Copying(
             self._member, self._replicas, snapshots, self._transport, self._messenger, self._inbox
         )
+        if config.backups is None:
+            copying.on_lack = partial(self._warnings.warn, "backups")
         self._epochs = Epochs(
             definition,
             rank,
