@@ -31,6 +31,7 @@ def prepare_process() -> None:
     from taskgraph.core.stored import after_job
     from taskgraph.core.system.file_use import FILE_USE
     from taskgraph.state import clocks, emptied_files, file_events, seeds
+    from taskgraph.state.outputs.program import PROGRAM
 
     # The last exit handler runs first: those of the program, then the end of its series of jobs, then that of MPI.
     exit.leave_at_exit()
@@ -38,6 +39,7 @@ def prepare_process() -> None:
     exit.before_os_exit.append(after_job.PROGRAM_END.close)
 
     FILE_USE.sources()  # now, since the user may edit the script while it is on its way to its first job
+    FILE_USE.rolled_back, FILE_USE.copies = PROGRAM.rolled_back, PROGRAM.copies
     clocks.read_clocks()
     file_events.watch()
     seeds.watch()
@@ -53,8 +55,10 @@ def prepare_process() -> None:
 def _end_program() -> None:
     from taskgraph.core.rank import exit
     from taskgraph.core.stored.after_job import PROGRAM_END
+    from taskgraph.state.outputs.program import PROGRAM
 
     status = exit.status_of_program()
     if instead := 0 if status else PROGRAM_END.status_instead_of_success():
         exit.replace_success(instead, may_relaunch=PROGRAM_END.lacks_writer)
     PROGRAM_END.close(status, is_incomplete=bool(instead))
+    PROGRAM.end(status or instead)

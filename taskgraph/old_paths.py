@@ -81,7 +81,7 @@ _AFTER_D683C4F = {
     **_each("", "core", "checkpoints engine etcd program_needs protocol"),
     **_each("", "core", "rank record snapshots system tasks watch"),
     **_each("", "cli", "doctor report"),
-    **_each("graph", "graph.audit", "attribute_watch calls committed_files disk_arrays task_digests"),
+    **_each("graph", "graph.audit", "attribute_watch calls disk_arrays task_digests"),
     **_each("", "loops", "outputs resume"),
     **_each("outputs", "state", "emptied_files outlook"),
     **_each("protocol", "launch", "broken_hosts pods"),

@@ -33,6 +33,7 @@ from taskgraph.state.for_adapters import (
 )
 from taskgraph.state.kind import Checked, Kind, Parts, Reduced
 from taskgraph.state.layouts import Adjustment, RankChange, declare_layout
+from taskgraph.state.outputs.updates import before_calls, note_reset, note_update
 from taskgraph.state.pickling import CannotCopy
 from taskgraph.state.whole import reduce_by_attributes
 
@@ -54,6 +55,7 @@ __all__ = [
     "announce_files",
     "arrays",
     "attributes_of",
+    "before_calls",
     "checksum",
     "compare_by",
     "declare",
@@ -67,6 +69,8 @@ __all__ = [
     "named",
     "not_protected",
     "note_open",
+    "note_reset",
+    "note_update",
     "own_work",
     "reduce_by_attributes",
     "register_files",

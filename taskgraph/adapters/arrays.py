@@ -7,6 +7,7 @@ from taskgraph.state.devices import AllocationOf, DeviceAllocation, Readable, Re
 from taskgraph.state.for_adapters import register_arrays, register_devices
 from taskgraph.state.kind import DevicePlace, Hooks, Memory, Shard
 from taskgraph.state.layouts import declare_shard
+from taskgraph.state.outputs.updates import note_append, note_resize, watch_items
 from taskgraph.state.own_device import device, selected_device
 from taskgraph.state.packed import LARGE, ArrayContent
 from taskgraph.state.views import address_of, base_of
@@ -29,8 +30,11 @@ __all__ = [
     "base_of",
     "declare_shard",
     "device",
+    "note_append",
+    "note_resize",
     "ranges_of",
     "register_arrays",
     "register_devices",
     "selected_device",
+    "watch_items",
 ]

@@ -23,8 +23,8 @@ from taskgraph.core.system.listing import matching
 from taskgraph.errors import TaskgraphError
 from taskgraph.launch.supervisor.running import ignores_hangups
 from taskgraph.loops.outputs.places import has_checkpoints
-from taskgraph.loops.outputs.records import HOME
 from taskgraph.notices import say
+from taskgraph.state.outputs.scope import HOME
 from taskgraph.testing.check import OutOfTime, ResumeFailed
 from taskgraph.testing.check_command import CommandCheck, remember
 from taskgraph.testing.check_report import report

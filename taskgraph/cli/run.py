@@ -33,6 +33,7 @@ from taskgraph.launch.supervisor.launch import Launch
 from taskgraph.launch.supervisor.standard_output import relayed_output
 from taskgraph.launch.supervisor.supervisor import Supervisor
 from taskgraph.notices import say
+from taskgraph.state.outputs.scope import HOME
 
 if TYPE_CHECKING:
     from taskgraph.core.stored.idempotent import IdempotentCommand
@@ -248,6 +249,10 @@ def run(
             from taskgraph.loops.outputs.given_up import undo_setup_code  # few supervisors need these modules
 
             undo_setup_code(supervisor.running.attempt.supervisor_id)
+        if supervisor.running is not None and os.path.isdir(HOME):
+            from taskgraph.state.outputs.ledger import remove_abandoned
+
+            remove_abandoned(os.getcwd(), supervisor.running.attempt.supervisor_id)
         if status == 0 and idempotent is not None:
             idempotent.note_success()
         is_unfinished = status == STOPPED_EARLY and not supervisor.was_stopped_by_user

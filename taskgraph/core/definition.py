@@ -146,6 +146,14 @@ class JobDefinition:
         """Return the context in which a rank runs its tasks. Called only under a launcher."""
         return hidden_from_children(keeps_environ=False)
 
+    def outputs(self, run: str, events: OutputEvents, *, is_over: bool) -> RankOutputs | None:
+        """Return what rolls the files of this rank's tasks back, or None if the program does that by itself."""
+        return None
+
+    def is_replaying(self, task: TaskId) -> bool:
+        """Return whether a task is on its way back to its snapshot, so that what it does has no effects."""
+        return False
+
     def wrap(self, task_id: TaskId, task: Task) -> Task:
         """Return the object whose `init`, `set_epoch` and `exit` are called in place of those of a task."""
         return task
@@ -238,6 +246,59 @@ class UserTasks(Protocol):
         """Take the results of a finished job, or the reason why there are none."""
 
 
+class OutputEvents(NamedTuple):
+    """What `RankOutputs` learns from the engine, and tells it.
+
+    Attributes
+    ----------
+    running
+        Returns the task whose code runs, if known, and the epoch. None: no epoch is being computed.
+    building
+        Returns the task that is being built.
+    is_root
+        Returns whether this rank is the root.
+    on_write
+        Notes that snapshots have to include the lengths of files. It gets whether epochs write to any.
+    """
+
+    running: Callable[[], tuple[TaskId | None, Epoch] | None]
+    building: Callable[[], TaskId | None]
+    is_root: Callable[[], bool]
+    on_write: Callable[[bool], None]
+
+
+class RankOutputs(Protocol):
+    """Rolls the files that the tasks of a rank write back with their state."""
+
+    def pause(self) -> None:
+        """Record all that the tasks have written, before they are restored."""
+
+    def restore(
+        self,
+        replicas: Sequence[Replica],
+        boundary: Epoch,
+        committed: Mapping[TaskId, Epoch],
+        gather: Callable[[Any], list[Any]],
+    ) -> None:
+        """Bring the files back to the restored tasks. All ranks call this together. Raises UsageError if that fails.
+
+        `committed` has for each task the first epoch for which that method is called. `gather` takes a value that JSON
+        can hold on each rank, and returns those of all ranks.
+        """
+
+    def sync(self) -> None:
+        """Write the files to the disk, before a checkpoint. Any thread may call this."""
+
+    def leave_to_exit(self) -> None:
+        """Note that the last epoch is committed, and all callbacks have run."""
+
+    def finish(self) -> None:
+        """Note on the main rank that the job has finished."""
+
+    def close(self) -> None:
+        """Stop watching, however the job has ended."""
+
+
 class JoinedRanks(NamedTuple):
     """The ranks of a job, as one of them finds them.
 
@@ -270,9 +331,6 @@ class Board(Protocol):
 
     def answers(self, subject: str) -> list[bytes] | None:
         """Return the notes that `fetch` has read, once. None: they have not arrived."""
-
-    def before_relaunch(self, subject: str) -> list[bytes]:
-        """Return the notes that an earlier attempt has left on a subject."""
 
 
 class ReplayRecorder(Protocol):

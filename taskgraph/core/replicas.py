@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -123,6 +124,8 @@ class Replicas(ReplicasBase):
         True if a snapshot has held more than arrays.
     has_delays
         True if a task has used a channel with a delay, so that its snapshots may hold values in flight.
+    has_files, epochs_write
+        True if a task has written a file, and if one of its epochs has.
     call_bytes
         The size of all calls that have been registered.
     log
@@ -158,7 +161,7 @@ class Replicas(ReplicasBase):
         self._contexts: list[Context] = []
         self._shared_tasks: set[int] = set()  # the ids of the objects that the builder has returned more than once
         self.shutdowns, self.replicated = shutdowns, ReplicatedTable(self._user_tasks)
-        self.has_calls = self.has_delays = self.has_objects = False
+        self.has_calls = self.has_delays = self.has_objects = self.has_files = self.epochs_write = False
         self.call_bytes = 0
         self.callbacks = CallbackProgress()
         self.log = RankLog(definition.config, sorts_names=definition.user_tasks is not None)
@@ -341,8 +344,7 @@ class Replicas(ReplicasBase):
         self.log.adopt(replica.log for replica in self.primaries)
         self.replicated.note_primaries(self.primaries)
         self._definition.takes_tasks([replica.id for replica in self.primaries])
-        self._with_calls = {replica.calls for replica in self.primaries if replica.calls}
-        self.has_calls = bool(self._with_calls)
+        self.note_calls()
         is_recorded = self._recording() or self._definition.config.replay_range
         if is_recorded and self.recorder is None and self._user_tasks is not None:
             self.recorder = self._user_tasks.recorder()
@@ -507,6 +509,16 @@ class Replicas(ReplicasBase):
             self._all[task].calls.forget(calls_done)
             self._note_if_done(self._all[task].calls)
 
+    def note_calls(self) -> None:
+        """Take note of the calls that are pending after a restore."""
+        self._with_calls = {replica.calls for replica in self.primaries if replica.calls}
+        self.has_calls = bool(self._with_calls)
+
+    def note_write(self, is_of_epoch: bool) -> None:
+        """Note that a task writes a file."""
+        self.has_files = True
+        self.epochs_write |= is_of_epoch
+
     def _note_if_done(self, calls: CommitCalls) -> None:
         if not calls:
             self._with_calls.discard(calls)
@@ -535,13 +547,22 @@ class Replicas(ReplicasBase):
                 if replica.calls.is_due(epoch):
                     self._make_calls(replica, epoch, snapshots)
                 if replica.overrides_committed:
-                    self._call(replica, partial(replica.task.committed, epoch))
+                    self._call_committed(replica, epoch)
                     if task not in self.shutdowns.late:  # else a resume has to repeat the call that ends the job
                         callbacks.committed[task] = epoch + 1
         finally:
             callbacks.is_calling = False
         self.shutdowns.callback = None
         self._note_if_done(replica.calls)
+
+    def _call_committed(self, replica: Replica, epoch: Epoch) -> None:
+        if (watcher := replica.calls.watcher) is not None:
+            watcher.begin(epoch, is_committed=True)
+        try:
+            self._call(replica, partial(replica.task.committed, epoch))
+        finally:
+            if watcher is not None:
+                watcher.end()
 
     def _make_calls(self, replica: Replica, epoch: Epoch, snapshots: RestoreSource) -> None:
         """Make the due `on_commit` calls with read-only protected arrays: a change would be lost after a failure."""
@@ -558,8 +579,10 @@ class Replicas(ReplicasBase):
     def _made(self, snapshots: RestoreSource, task: TaskId, calls_done: int) -> None:
         if task in self.shutdowns.late:
             self.shutdowns.late[task].calls_done = calls_done
+            self.callbacks.unfinished.pop(task, None)
         else:
             self.callbacks.calls[task] = calls_done
+            self.callbacks.unfinished[task] = self._all[task].calls.done_within
             snapshots.note_calls(task, calls_done)
         self.callbacks.proceed()
 
@@ -577,6 +600,8 @@ class Replicas(ReplicasBase):
         results = {
             one.id: self._call(one, self._definition.wrap(one.id, one.task).exit, draws=True) for one in replicas
         }
+        for replica in replicas:  # only now, since `exit` may be what ends a thread
+            replica.calls.settle(math.inf)
         if self.auditor is not None:
             self.auditor.report()
         self.stop_audit()

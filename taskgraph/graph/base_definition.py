@@ -20,6 +20,8 @@ from taskgraph.core.definition import (
     FactSource,
     JobDefinition,
     JoinedRanks,
+    OutputEvents,
+    RankOutputs,
     ReplayRecorder,
     UserCode,
 )
@@ -40,6 +42,8 @@ from taskgraph.graph.replicated import ReplicatedObject, replicated_of
 from taskgraph.graph.values import GraphCodec
 from taskgraph.ids import ReplicatedId, TaskId
 from taskgraph.state import own_device
+from taskgraph.state.outputs.job_outputs import outputs_of
+from taskgraph.state.outputs.program import PROGRAM
 
 started: list[str] = []
 """The names of the jobs that this program has started."""
@@ -110,6 +114,11 @@ class GraphDefinition(JobDefinition):
     def takes_tasks(self, tasks: Sequence[TaskId]) -> None:
         if self._job._stored is not None:
             self._job._stored.evidence.watch_driver()
+        if PROGRAM.watch is None:  # otherwise the rollback of the files does this
+            PROGRAM.connect_restored()
+
+    def outputs(self, run: str, events: OutputEvents, *, is_over: bool) -> RankOutputs | None:
+        return outputs_of(self.config, run, events, is_over=is_over)
 
     def audit(self) -> Audit | None:
         return None

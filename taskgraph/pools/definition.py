@@ -11,7 +11,7 @@ from taskgraph.config import Config
 from taskgraph.core.checkpoints.file import OBJECTS
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import ask
-from taskgraph.core.definition import JoinedRanks, UserCode
+from taskgraph.core.definition import JoinedRanks, OutputEvents, UserCode
 from taskgraph.core.engine.site import conclude
 from taskgraph.core.protocol.checkpoints import Manifest, in_order
 from taskgraph.core.snapshots.replica import Replica
@@ -66,6 +66,9 @@ class PoolDefinition(GraphDefinition):
                     self._load(*kept)
         # A job that resumes loads its own entropy later. A copy must not keep that of another job.
         self._records.entropy = key.number
+
+    def outputs(self, run: str, events: OutputEvents, *, is_over: bool) -> None:
+        """Return nothing: the calls run beside the epochs, and their records list their files."""
 
     def joined(self, ranks: JoinedRanks) -> None:
         """Tell the rank about its host."""

@@ -1,9 +1,9 @@
-"""Track which files a graph's driver or `init` empties, and which files its ``on_commit`` calls write.
+"""Track which files the driver, `init` or a pool's ``main`` empties, and which files a pool's calls write.
 
-The driver and `init` run again when a job resumes. If they open a log with mode "w", they destroy what the earlier
-run's ``on_commit`` calls wrote there, and a graph has no journal to undo that. Emptying a file is only a mistake if the
-job resumes and also writes that file, but neither is known when the file is emptied. So the old content is copied into
-an anonymous temporary file, which leaves nothing behind, and `taskgraph.graph.audit.committed_files` decides later.
+These run again when a job resumes. If they empty a mapped array, or a file that recorded calls have written, no ledger
+can undo that (`taskgraph.state.outputs`). It is only a mistake if the job resumes and also uses that file, but neither
+is known when the file is emptied. So the old content is copied into an anonymous temporary file, which leaves nothing
+behind, and the job decides later.
 
 Here, to *empty* a file also means to remove it, or to rename another file over it.
 """
@@ -17,7 +17,7 @@ import sys
 import tempfile
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO
 
@@ -25,7 +25,6 @@ import xxhash
 
 from taskgraph.core.system.mpi_finalize import is_job_running
 from taskgraph.core.system.origin import frame_of_program, own_work
-from taskgraph.core.tasks.on_commit import CommitCalls
 from taskgraph.errors import UsageError
 from taskgraph.state.adapter import is_for_steps
 from taskgraph.state.outlook import may_continue_graph
@@ -36,22 +35,12 @@ MOST_KEPT = 256 << 20
 """The most bytes to copy for the driver, or for all tasks built in one recovery. Other files are recorded uncopied."""
 _CHUNK = 1 << 20
 
-OnCommit = Callable[[str, bool], None]
-"""Called with a file that an ``on_commit`` call is about to write, and whether the write replaces the whole file."""
-
 
 class OldContent:
-    """The content that a file had before it was emptied.
-
-    Attributes
-    ----------
-    left
-        The digest of the file as the code that emptied it has left it. `committed_files` sets this attribute.
-    """
+    """The content that a file had before it was emptied."""
 
     def __init__(self, path: str, size: int, spool: _Spool | None) -> None:
         self.path, self._size = path, size
-        self.left = ""
         self._spool, self._offset = spool, None if spool is None else spool.add(path, size)
 
     def is_lost(self) -> bool:
@@ -127,7 +116,6 @@ class _OfThread(threading.local):
         self.spool: _Spool | None = None
         self.is_building = False
         self.keeps: bool | None = None
-        self.on_commit: OnCommit | None = None
         self.written: set[str] | None = None
 
 
@@ -145,6 +133,11 @@ def building(*, keeps: bool) -> Iterator[None]:
         yield
     finally:
         _own.keeps, _own.is_building = before, False
+
+
+def is_building() -> bool:
+    """Return whether this thread is within `building`."""
+    return _own.is_building
 
 
 def take_emptied() -> dict[str, OldContent]:
@@ -166,28 +159,17 @@ def collect_writes(paths: set[str] | None) -> None:
     _own.written = paths
 
 
-def watch_commits(on_commit: OnCommit | None) -> None:
-    """From now on, report each file that this thread's ``on_commit`` calls write. Pass None to stop."""
-    _own.on_commit = on_commit
-
-
 def note_open(path: str | bytes | os.PathLike[str], flags: int) -> None:
     """Note that a file is about to be opened, with flags as for `os.open`."""
     is_write, replaces = bool(flags & os.O_ACCMODE), bool(flags & os.O_TRUNC)
     if _own.written is not None:
         if is_write and len(_own.written) < MOST_FILES:
             _own.written.add(_absolute(path))
-    elif _own.is_building or not (is_job_running() or is_for_steps() or _own.on_commit):
+    elif _own.is_building or not (is_job_running() or is_for_steps()):
         if replaces:
             _note_emptied(_absolute(path))
         elif not is_write and len(_own.read) < MOST_FILES and frame_of_program() is not None:
             _own.read.add(_absolute(path))
-    elif is_write and (on_commit := _own.on_commit) is not None and _is_in_commit_call():
-        _own.on_commit = None  # avoids recursion if the callback itself writes a file
-        try:
-            on_commit(_absolute(path), replaces)
-        finally:
-            _own.on_commit = on_commit
 
 
 def hear(event: str, arguments: tuple[Any, ...]) -> None:
@@ -240,12 +222,5 @@ def _is_in_tempfile() -> bool:
     """
     frame = sys._getframe().f_back
     while frame is not None and frame.f_globals is not vars(tempfile):
-        frame = frame.f_back
-    return frame is not None
-
-
-def _is_in_commit_call() -> bool:
-    frame = sys._getframe().f_back
-    while frame is not None and frame.f_code is not CommitCalls.make.__code__:
         frame = frame.f_back
     return frame is not None

@@ -26,6 +26,7 @@ from taskgraph._native.state.interpreter import listen
 from taskgraph.core.system.file_use import FILE_USE, Caller, is_for_update
 from taskgraph.core.system.origin import has_own_files, is_of_program, is_own_work, own_work
 from taskgraph.state import emptied_files
+from taskgraph.state.outputs.program import PROGRAM
 
 listeners: list[Callable[[str, tuple[Any, ...]], None]] = []
 """The functions that get the name and the arguments of each audit event. Their exceptions reach the program."""
@@ -34,7 +35,8 @@ _STORING = "core.system", "core.etcd", "core.snapshots", "core.replicas", "core.
 _WITH_ONLY_OWN_FILES = tuple(f"taskgraph.{name}" for name in _STORING)
 """The modules that open only taskgraph's files, whoever has called them."""
 _FOR_PROGRAM = "taskgraph.core.tasks.on_commit", "taskgraph.loops.run.logs", "taskgraph.pools.effects"
-_JOURNALS = "taskgraph.loops.outputs.", "taskgraph.state.emptied_files"
+_OF_OUTPUTS = (f"taskgraph.state.outputs.{name}" for name in ("ledger", "locks", "stash", "emptied", "rollback"))
+_JOURNALS = "taskgraph.loops.outputs.", "taskgraph.state.emptied_files", *_OF_OUTPUTS
 """These keep copies of the program's files. They run within its calls, but their own accesses are not the program's."""
 _PASSING_ON = "importlib.resources", "multiprocessing.pool", "taskgraph."
 """The modules that access files for their caller, although their packages also have files of their own."""
@@ -55,6 +57,8 @@ def watch() -> None:
 def _dispatch(event: str, arguments: tuple[Any, ...]) -> None:
     if (caller := sys._getframe().f_back) and str(caller.f_globals.get("__name__")).startswith(_WITH_ONLY_OWN_FILES):
         return  # examining our own files would slow a recovery down
+    if event == "open" and arguments[2] & os.O_APPEND and PROGRAM.watch and PROGRAM.watch.appends_again(*arguments):
+        return  # the listeners know the file
     for listener in listeners:
         listener(event, arguments)
 
@@ -72,7 +76,8 @@ def note_open(path: str | bytes | os.PathLike[str], flags: int) -> None:
     flags
         How it is opened, as for `os.open`. Only the access mode and ``os.O_TRUNC`` matter.
     """
-    hear("open", (path, None, flags))
+    if not is_own_work():
+        _opened(_absolute(path), flags)
     emptied_files.note_open(path, flags)
 
 
@@ -81,9 +86,9 @@ def hear(event: str, arguments: tuple[Any, ...]) -> None:
     if is_own_work():
         return
     if event == "open":
-        _opened(_absolute(arguments[0]), arguments[2])
+        _opened(_absolute(arguments[0]), arguments[2], is_seen=True)
     elif event == "os.remove":
-        _opened(_absolute(*arguments), os.O_WRONLY | os.O_TRUNC)
+        _opened(_absolute(*arguments), os.O_TRUNC, is_unlinked=True)
     elif event == "os.truncate":
         _opened(_absolute(arguments[0]), os.O_WRONLY | os.O_TRUNC)
     elif event == "os.rename":
@@ -96,9 +101,10 @@ def hear(event: str, arguments: tuple[Any, ...]) -> None:
             FILE_USE.lists(directory, _pattern())
 
 
-def _opened(path: str, flags: int) -> None:
+def _opened(path: str, flags: int, *, is_seen: bool = False, is_unlinked: bool = False) -> None:
     if (caller := _caller(path)) is None:
         return
+    PROGRAM.hear(path, flags, is_seen=is_seen, is_unlinked=is_unlinked)
     may_write = flags & (os.O_ACCMODE | os.O_TRUNC)
     if not may_write or is_for_update(flags):
         FILE_USE.reads(path, caller)
@@ -123,6 +129,8 @@ def _renamed(old: str, new: str) -> None:
     with own_work():
         within = [os.path.join(folder, name)[len(old) :] for folder, _, names in os.walk(old) for name in names]
     for suffix in within or [""]:
+        for path, flags in (old, os.O_RDONLY), (new, os.O_WRONLY | os.O_TRUNC), (old, os.O_TRUNC):
+            PROGRAM.hear(path + suffix, flags, is_unlinked=True)
         FILE_USE.reads(old + suffix, caller)
         FILE_USE.writes(old + suffix)
         FILE_USE.writes(new + suffix)
@@ -175,6 +183,11 @@ def _is_given(path: str, frame: FrameType) -> bool:
     values = [one for value in frame.f_locals.values() for one in (value if type(value) is tuple else [value])]
     given = {_absolute(one) for one in values if issubclass(type(one), str | os.PathLike)}
     return path in given or os.path.splitext(path)[0] in given
+
+
+def is_of_program_now(path: str) -> bool:
+    """Return whether an access to a file from here would be the program's, and not that of a tracker or a cache."""
+    return not is_own_work() and _caller(path) is not None
 
 
 def _pattern() -> str:

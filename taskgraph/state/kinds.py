@@ -41,7 +41,7 @@ from taskgraph._native.state.objects import PerType
 from taskgraph.core.system.origin import is_class_of_function, is_of_library, is_of_program
 from taskgraph.core.tasks.pickled_names import is_at_module_level
 from taskgraph.state import files
-from taskgraph.state.adapter import SCRATCH_OBJECTS, Adapter, adapter_of, full_name, is_for_steps, libraries
+from taskgraph.state.adapter import SCRATCH_OBJECTS, Adapter, adapter_of, full_name, libraries
 from taskgraph.state.added_attributes import WITH_ADDED
 from taskgraph.state.attributes import (
     ATOMS,
@@ -723,7 +723,7 @@ def kind_of(value: object) -> Kind | None:
         return OBJECT
     if files.is_file(type(value)) and files.is_for_reading(value):
         return files.FILE_TO_READ
-    if files.is_file(type(value)) and is_for_steps() and can_be_reopened(value):
+    if files.is_file(type(value)) and can_be_reopened(value):
         return FILE_TO_WRITE
     if id(value) in files.STANDARD_IDS or (files.is_file(type(value)) and files.is_closed_file(value)):
         return AS_IT_IS

@@ -28,6 +28,7 @@ class When(Enum):
     ALWAYS = "From the import of a library on"
     IMPORT = "Outside of a job"
     GRAPH = "From the task builder of a graph to its last epoch"
+    OUTPUTS = "While the files of tasks are watched"
     JOB = "During a job"
     FAILURE = "From a failure to the end of the job"
     RESTART = "While setup code is repeated"
@@ -41,6 +42,10 @@ _ROWS: dict[When, Iterable[str]] = {
         "numpy.random.bit_generator.randbits",
     ),
     When.GRAPH: ("mpi4py.MPI.Comm", "mpi4py.MPI.Intracomm", "mpi4py.MPI.Topocomm"),
+    When.OUTPUTS: (
+        "concurrent.futures.Future.__init__", "threading.Thread.start",
+        "io.FileIO.write", "io.FileIO.close", "io.FileIO.seek", "io.FileIO.readall",
+    ),
     When.JOB: (
         # sandbox.recording
         "os.stat", "os.lstat", "os.listdir", "os.scandir", "os.mkdir", "os.remove", "os.unlink", "shutil.rmtree",

@@ -405,7 +405,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             return _reduce_weak_reference(value)
         if isinstance(value, types.GeneratorType):
             return reduce_generator(value)
-        if self.left_out is not None and (file := reduce_output(value)):
+        if (is_state or self.left_out is not None) and (file := reduce_output(value)):
             return file
         if file := reduce_file(value) or reduce_reader(value):
             return file

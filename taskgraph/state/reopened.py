@@ -1,8 +1,7 @@
-"""Save and restore a file that a step of `taskgraph.steps` has opened for writing, and that stays open across steps.
+"""Save and restore a file that the program has opened for writing, and that stays open across steps or epochs.
 
 Variables are restored before output files are rolled back, and no file may be written or created in between. So a
-restored stream is at first attached to ``/dev/null``. After the rollback, `taskgraph.loops.outputs.reopening` connects
-it to its file.
+restored stream is at first attached to ``/dev/null``. After the rollback, `connect_restored` connects it to its file.
 """
 
 from __future__ import annotations
@@ -14,6 +13,7 @@ import io
 import os
 import stat
 import weakref
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NamedTuple, cast
 
@@ -33,6 +33,10 @@ class WritePlace(NamedTuple):
 waiting: weakref.WeakKeyDictionary[Any, WritePlace] = weakref.WeakKeyDictionary()
 """The restored raw streams that are not connected to their files yet, each with its saved position."""
 
+STAND_IN = "kept"
+"""The name of the memory file that the repeated setup code of `taskgraph.run` writes in place of an output."""
+
+_OPEN_DESCRIPTOR = os.open  # `taskgraph.run` replaces it while it repeats the setup code
 _BUFFERS = io.BufferedWriter, io.BufferedRandom
 _CSV_WRITER = type(csv.writer(io.StringIO()))
 
@@ -46,14 +50,16 @@ def can_be_reopened(value: object) -> bool:
     """Return whether `value` is a write-only or appending stream on a regular file that has not been deleted."""
     try:
         raw = _raw(value)
-        if type(raw) is not io.FileIO or raw.closed or is_standard_stream(value):
+        if not isinstance(raw, io.FileIO) or raw.closed or is_standard_stream(value):
             return False
         if raw.readable() and not raw.mode.startswith("a"):
             return False
         status = os.fstat(raw.fileno())
     except (OSError, ValueError):  # the stream was detached from its buffer
         return False
-    return raw in waiting or (stat.S_ISREG(status.st_mode) and status.st_nlink > 0 and raw.fileno() > 2)
+    if raw in waiting or not stat.S_ISREG(status.st_mode) or raw.fileno() <= 2:
+        return raw in waiting
+    return status.st_nlink > 0 or os.readlink(f"/proc/self/fd/{raw.fileno()}").startswith(f"/memfd:{STAND_IN}")
 
 
 def _place_of(stream: Any) -> WritePlace:
@@ -79,7 +85,7 @@ def reduce_output(value: Any) -> Reduced | None:
     if not can_be_reopened(value):
         return None
     place = _place_of(value)
-    if type(value) is io.FileIO:
+    if isinstance(value, io.FileIO):
         return _unconnected, (value.name, value.mode, tuple(place))
     if type(value) in _BUFFERS:
         return type(value), (value.raw,)
@@ -125,3 +131,33 @@ class _FileToWrite(Kind):
 
 
 FILE_TO_WRITE = _FileToWrite()
+
+
+def connect_restored(moved: Callable[[str], str]) -> dict[str, bool]:
+    """Reopen the file of each waiting stream at the saved offset, or at its end if the file's size has changed.
+
+    Parameters
+    ----------
+    moved
+        Maps a path in the snapshot to the file's current path.
+
+    Returns
+    -------
+    dict
+        For each path, whether the file has the size that it had at the boundary.
+    """
+    found = {}
+    while waiting:
+        raw, place = waiting.popitem()
+        if raw.closed:
+            continue
+        path = moved(place.path)
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        access = os.O_RDWR if raw.readable() else os.O_WRONLY
+        fd = _OPEN_DESCRIPTOR(path, access | os.O_CREAT | os.O_APPEND * place.appends, 0o666)
+        size = os.fstat(fd).st_size
+        os.lseek(fd, place.offset if size == place.size else size, os.SEEK_SET)
+        os.dup2(fd, raw.fileno(), inheritable=False)
+        os.close(fd)
+        found[path] = size == place.size
+    return found

@@ -440,7 +440,7 @@ def refuse(path: str, value: object) -> None:
             path,
             "shared memory, which would not survive a restart: use a NumPy array, or create it within each step",
         )
-    if is_on_disk and is_for_steps() and can_be_reopened(value):
+    if is_on_disk and can_be_reopened(value):
         return
     if is_on_disk and not (is_standard_stream(value) or is_closed_file(value)):
         how = "open it before the loop" if is_for_steps() else "use comm.open to write in several steps"

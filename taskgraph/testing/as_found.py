@@ -13,10 +13,11 @@ from pathlib import Path
 from taskgraph.errors import TaskgraphError
 from taskgraph.launch.preload import LIBRARY
 from taskgraph.loops.outputs.journal import FileJournal
-from taskgraph.loops.outputs.places import OUTER, directory_of_check, remove_if_empty
+from taskgraph.loops.outputs.places import OUTER, directory_of_check
 from taskgraph.loops.outputs.recorder import FileRecorder
 from taskgraph.loops.outputs.report import listed, shown
 from taskgraph.loops.outputs.scope import scope
+from taskgraph.state.outputs.scope import remove_if_empty
 
 log = logging.getLogger(__name__)
 

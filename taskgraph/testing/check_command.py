@@ -21,10 +21,9 @@ from taskgraph.core.record.words import counted
 from taskgraph.core.system.driver_source import arguments_of, shows_steps, source_of
 from taskgraph.core.system.fingerprints import digest_of_file
 from taskgraph.errors import TaskgraphError
-from taskgraph.loops.outputs.places import remove_if_empty
-from taskgraph.loops.outputs.records import HOME
 from taskgraph.loops.resume import facts
 from taskgraph.notices import say
+from taskgraph.state.outputs.scope import HOME, remove_if_empty
 from taskgraph.testing.as_found import files_as_found
 from taskgraph.testing.check import Check, CheckRecord, Findings, NoState
 from taskgraph.testing.placements import compare_placements

@@ -1,8 +1,7 @@
-"""A graph names the files that a failure would damage or has damaged, and no others."""
+"""A graph refuses to accumulate into an array on disk, and its init may empty the files that it appends to."""
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -180,24 +179,15 @@ def here(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("empty", [lambda: write("header\n"), replace_by_header, remove_and_write_header])
-def test_an_init_that_empties_a_series_is_named_and_the_content_is_kept(here, empty):
-    with pytest.raises(tg.UsageError, match=r"NOT PROTECTED: series is missing what on_commit had written") as refused:
-        run(lambda task: empty(), appends, strict=True, rehearse=1)
-    kept = re.search(r"The old content is in (\S+)\. ", str(refused.value))[1]
-    assert Path(kept).read_text() == "header\n0\n"
+def test_a_series_that_init_empties_gets_its_content_back(here, empty):
+    run(lambda task: empty(), appends, rehearse=1)
+    assert Path("series").read_text().split() == ["header", *"012345"]
+    assert [path.name for path in here.iterdir()] == ["series"]
 
 
-def test_a_file_that_on_commit_never_writes_again_is_named_at_the_end(here, caplog):
-    run(lambda task: write("header\n"), writes_once, rehearse=1, strict=False)
-    assert "NOT PROTECTED: series is missing" in caplog.text
-    assert [path.read_text() for path in here.glob("series.old-*")] == ["header\n0\n"]
-
-
-def test_a_file_that_is_too_large_to_keep_is_still_named(here, caplog, monkeypatch):
-    monkeypatch.setattr(emptied_files, "MOST_KEPT", 3)
-    run(lambda task: write("header\n"), appends, rehearse=1, strict=False)
-    assert "NOT PROTECTED: series is missing" in caplog.text
-    assert "old content" not in caplog.text
+def test_so_does_a_file_that_on_commit_never_writes_again(here):
+    run(lambda task: write("header\n"), writes_once, rehearse=1)
+    assert Path("series").read_text() == "header\n0\n"
 
 
 @pytest.mark.parametrize(
@@ -213,7 +203,7 @@ def test_an_init_may_write_files_if_no_result_is_lost(here, caplog, prepare, ste
     Path("series").touch()
     run(lambda task: prepare(), step, strict=True, rehearse=1)
     assert not caplog.text
-    assert not list(here.glob("*.old-*"))
+    assert Path("series").read_text().split()[-2:] == (["epoch", "5"] if step is rewrites else ["4", "5"])
 
 
 def test_a_job_that_starts_from_the_beginning_may_empty_the_files_of_an_earlier_one(here, caplog):
@@ -267,31 +257,25 @@ def epochs_in_hdf5(path):
     ],
     ids=["text", "HDF5"],
 )
-def test_a_driver_that_empties_a_file_on_a_resume_is_named(tmp_path, monkeypatch, driver, append, read):
+def test_a_driver_may_empty_the_file_of_a_job_that_it_extends(tmp_path, monkeypatch, driver, append, read):
     (tmp_path / "probes.py").write_text(PROGRAM.format(driver=driver, append=append, init="pass"))
     monkeypatch.setenv("TASKGRAPH_CHECKPOINT", "saved")
-    monkeypatch.setenv("TASKGRAPH_STRICT", "0")
     first, second = (
         subprocess.run(
             [sys.executable, "probes.py", "1", epochs], cwd=tmp_path, capture_output=True, text=True, timeout=120
         )
         for epochs in ("3", "5")
     )
-    assert "NOT PROTECTED" not in first.stderr
-    assert "NOT PROTECTED: series0 is missing" in second.stderr, second.stderr
-    (kept,) = tmp_path.glob("series0.old-*")
-    assert read(kept) + read(tmp_path / "series0") == list("01234")
+    assert (first.returncode, second.returncode) == (0, 0), second.stderr
+    assert "goes on at epoch 3" in second.stderr
+    assert read(tmp_path / "series0") == list("01234")
 
 
 def test_no_row_is_lost_when_an_heir_empties_a_file(mpirun, tmp_path):
     init = "open(f'series{framework.task_id}', 'w').close()"
     program = PROGRAM.format(driver=f"os.chdir({str(tmp_path)!r}); sys.argv[1:] = 3, 60", append=APPEND, init=init)
-    env = {"TASKGRAPH_FAULTS": "kill rank=1 epoch=30", "TASKGRAPH_STRICT": "0"}
+    env = {"TASKGRAPH_FAULTS": "kill rank=1 epoch=30"}
     done = mpirun.run(program, ranks=3, ulfm=True, env=env)
     assert done.status == 0, done
-    assert list(tmp_path.glob("*.old-*")), done
     for name in ("series0", "series1", "series2"):
-        rows = {row for path in tmp_path.glob(f"{name}*") for row in epochs_in_text(path)}
-        assert rows == set(map(str, range(60))), done
-        is_complete = len(set(epochs_in_text(tmp_path / name))) == 60
-        assert is_complete != bool(re.search(f"NOT PROTECTED: .*{name}.* is missing", done.stderr)), done
+        assert epochs_in_text(tmp_path / name) == list(map(str, range(60))), done

@@ -227,39 +227,47 @@ def test_looks_become_rarer_and_keep_to_their_share_of_the_time():
 
 # ---- files that epochs write ----
 
+COMPRESSED = "import gzip; self.x = gzip.open(f'log{self.id}', 'wt')"
 
-@pytest.mark.parametrize(("mode", "line"), [("w", "loss"), ("ab", b"loss")])
-def test_a_file_that_epochs_write_to_is_named_unless_it_is_scratch_or_unused(in_own_folder, caplog, mode, line):
+
+@pytest.mark.parametrize(("mode", "line"), [("wt", "loss"), ("ab", b"loss")])
+def test_an_open_compressed_file_is_named_unless_it_is_scratch_or_unused(in_own_folder, caplog, mode, line):
     members = "def exit(self): self.x.close()"
-    writing = Program(f"self.x = open(f'log{{self.id}}', {mode!r})", f"return self.x.write({line!r})", members=members)
+    writing = Program(
+        COMPRESSED.replace("wt", mode),
+        f"return self.x.write({line!r})",
+        members=members,
+    )
     writing.with_line("tg.scratch(self.x)").run()
     writing.edited(f"write({line!r})", "closed").run()
     assert caplog.messages == []
     writing.run(strict=False)
-    assert re.search(r"NOT PROTECTED: self.x of task 0 is an open file (?s:.*) ctx.on_commit", caplog.text)
+    assert re.search(r"NOT PROTECTED: self.x of task 0 is a compressed file (?s:.*) in each epoch", caplog.text)
 
 
 def test_a_gap_that_only_the_last_epoch_shows_leaves_the_job_its_result(in_own_folder, caplog):
     members = "def exit(self): self.x.close()"
     Program(
-        "self.x = open(f'log{self.id}', 'w')", f"return epoch == {EPOCHS - 1} and self.x.write('.')", members=members
+        COMPRESSED,
+        f"return epoch == {EPOCHS - 1} and self.x.write('.')",
+        members=members,
     ).run()
-    assert "NOT PROTECTED: self.x of task 0 is an open file" in caplog.text
+    assert "NOT PROTECTED: self.x of task 0 is a compressed file" in caplog.text
 
 
-WRITES_ON_ONE_RANK = Program("self.x = open(f'log{self.id}', 'w')", "return self.id and self.x.write('loss')")
+WRITES_ON_ONE_RANK = Program(COMPRESSED, "return self.id and self.x.write('loss')")
 
 
 @pytest.mark.soak
 def test_a_finding_on_one_rank_ends_a_strict_job_on_all(in_own_folder, mpirun):
     done = killed({"": WRITES_ON_ONE_RANK}, mpirun, faults="")
-    assert done.status == 1 and done.stderr.count("NOT PROTECTED: self.x of task 1 is an open") == 1, done
+    assert done.status == 1 and done.stderr.count("NOT PROTECTED: self.x of task 1 is a compressed") == 1, done
 
 
 @pytest.mark.soak
 def test_the_record_has_the_findings_of_each_rank(in_own_folder, mpirun):
     done = killed({"": WRITES_ON_ONE_RANK}, mpirun, faults="", strict=0, record="run.json")
-    assert done.status == 0 and "self.x of task 1 is an open" in Path("run.json").read_text(), done
+    assert done.status == 0 and "self.x of task 1 is a compressed" in Path("run.json").read_text(), done
 
 
 def test_a_generator_of_the_driver_from_which_init_draws_is_named_with_a_remedy_that_works(in_own_folder, caplog):

@@ -5,6 +5,7 @@
 `values`       the values that it sends, and the operations that combine them
 `state`        what one task computes from the values that it gets
 `model`        runs programs in plain NumPy. Neither it nor the modules above import taskgraph
+`writes`       the files that its tasks may write
 `as_graph`     runs them as a graph
 `as_loop`      runs them with `tg.run`
 `generator`    draws programs

@@ -6,6 +6,7 @@
     python -m tests.kills --kills 400             with kills; fails if a path of the engine is never taken
     python -m tests.kills --kills 40 --large      20 to 200 MiB on a rank, and the real limits
     python -m tests.kills --spares 200            with kills while tasks move to idle ranks
+    python -m tests.kills --files 200             with files, and kills, stops and crashes
     python -m tests.kills --kills 1 --first 17    one seed again
     python -m tests.kills --repeat FILE           a failing launch that the series has shrunk and saved
     python -m tests.kills --script 17 > drawn.py  one program as an ordinary script, for any launcher
@@ -35,6 +36,7 @@ def parse():
     add("--kills", type=int, default=0, help="the least number of programs with kills")
     add("--large", action="store_true", help="give these real sizes and limits")
     add("--spares", type=int, default=0, help="the least number of programs with kills during moves")
+    add("--files", type=int, default=0, help="the least number of programs that write files")
     add("--first", type=int, default=0, help="the first seed")
     add("--jobs", type=int, default=2, help="how many launches run at a time")
     add("--limit", type=float, default=series.LIMIT_S, help="seconds after which a job counts as hung")
@@ -45,8 +47,11 @@ def parse():
     add("--times", type=int, default=3, help="how often a launch is tried when it is shrunk or repeated")
     add("--script", type=int, metavar="SEED", help="print a script")
     options = parser.parse_args()
-    if not (options.programs or options.kills or options.spares or options.repeat or options.script is not None):
-        parser.error("pass --programs, --kills, --spares, --repeat or --script")
+    if (
+        not (options.programs or options.kills or options.spares or options.files or options.repeat)
+        and options.script is None
+    ):
+        parser.error("pass --programs, --kills, --spares, --files, --repeat or --script")
     return options
 
 
@@ -65,6 +70,10 @@ def drawn(options):
     while missing > 0:
         launch = plans.with_spares(seed := next(seeds))
         launches[f"spares-{seed}"], missing = launch, missing - len(launch.jobs)
+    seeds, missing = itertools.count(options.first), options.files
+    while missing > 0:
+        launch = plans.with_files(seed := next(seeds))
+        launches[f"files-{seed}"], missing = launch, missing - len(launch.jobs)
     return launches
 
 
@@ -131,6 +140,8 @@ def main():
         print("These cover the same, for SEEDS in test_random_kills.py:", *series.few_that_cover(outcomes))
     if moves := sum(outcome.moves for outcome in outcomes.values()):
         print(f"tasks have moved in {moves} jobs")
+    if refusals := sum(outcome.refusals for outcome in outcomes.values()):
+        print(f"{refusals} jobs have refused a file that all their tasks write")
     deaths = [count for outcome in outcomes.values() for count in outcome.deaths]
     relaunches = sum(outcome.relaunches for outcome in outcomes.values())
     print(

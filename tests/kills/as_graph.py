@@ -14,6 +14,7 @@ import taskgraph as tg
 from tests.kills import model, values
 from tests.kills.program import CHANNELS, FROM_ROOT, REDUCTIONS, STAGES, TO_ROOT, timeline
 from tests.kills.state import State, first_replica, updated
+from tests.kills.writes import Writes
 
 SLOW_S = 0.003
 
@@ -53,6 +54,8 @@ class Node(tg.Task):
 
     def init(self, framework):
         self.states = []
+        if self.job.writes:
+            self.writes = Writes(self.job.writes, framework.task_id)
         for number, program in enumerate(self.job.programs):
             self.states.append(protected(State(program, framework.task_id), program, f"state{number}", framework))
             if framework.task_id in program.sharers:
@@ -81,6 +84,8 @@ class Node(tg.Task):
             ctx.compose(lambda ins, outs: ctx.shutdown(self.job.shutdowns[ctx.task_id]))
 
     def exit(self):
+        if self.job.writes:
+            self.writes.close()
         return [
             [*state.result(program), getattr(self, f"replica{number}", None)]
             for number, (program, state) in enumerate(zip(self.job.programs, self.states, strict=True))
@@ -181,8 +186,10 @@ class Processor:
             fail_once(f"error-{self.task}-{ctx.epoch}")
         if self.stage == STAGES - 1 and self.task not in self.program.idlers:
             self.state.advance(self.program, self.task, self.epoch)
+            if self.node.job.writes:
+                self.node.writes.write(ctx.epoch, ctx.on_commit)
             if self.program.has_calls:
-                ctx.on_commit(append, "calls", f"{ctx.epoch} {self.task} {self.state.seen[0]}")
+                ctx.on_commit(append, f"calls.{self.task}", f"{ctx.epoch} {self.task} {self.state.seen[0]}")
                 ctx.log(seen=self.state.seen[0])
 
     def each(self, function, *arguments):

@@ -9,6 +9,7 @@ from tests.kills import values
 from tests.kills.as_graph import append
 from tests.kills.program import CHANNELS, timeline
 from tests.kills.state import State
+from tests.kills.writes import Writes
 
 BUFFERS = ("ints", "floats", "float32", "int8")
 """Channels of these values use the calls for buffers, and so do all-reduces that are not personal."""
@@ -16,17 +17,20 @@ BUFFERS = ("ints", "floats", "float32", "int8")
 
 def run(job, **options):
     """Run a `plans.Job`. Return its status and, in the main process, the digest of each program's results."""
-    return 0, tg.run(loop, args=(job.programs,), tasks=job.programs[0].tasks, **job.options, **options)
+    return 0, tg.run(loop, args=(job.programs, job.writes), tasks=job.programs[0].tasks, **job.options, **options)
 
 
-def loop(comm, programs):
+def loop(comm, programs, styles):
     task, epochs = comm.rank, timeline(programs)
     states = [State(program, task) for program in programs]
+    writes = Writes(styles, task)
     for step in comm.steps(len(epochs)):
         number, epoch = epochs[step]
         run_epoch(comm, programs[number], states[number], epoch)
+        writes.write(step, comm.on_commit)
         if programs[number].has_calls:
-            comm.on_commit(append, "calls", f"{step} {task} {states[number].seen[0]}")
+            comm.on_commit(append, f"calls.{task}", f"{step} {task} {states[number].seen[0]}")
+    writes.close()
     results = comm.gather([[*state.result(program), None] for program, state in zip(programs, states, strict=True)])
     return None if task else [values.digest(list(of_program)) for of_program in zip(*results, strict=True)]
 

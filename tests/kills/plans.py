@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 
 from taskgraph.core.protocol import faults
 from taskgraph.trace import DISK_POINTS, PHASES
-from tests.kills import generator, values
+from tests.kills import generator, values, writes
 from tests.kills.generator import LONG, MEDIUM, SHORT, Scope
 from tests.kills.program import timeline
 
@@ -150,6 +150,10 @@ class Job:
         Snapshots are taken ``always``, or by their ``cost``. With ``uneven``, some epochs seem to take a second.
     moves_eagerly
         Whether tasks move for any gain, after a few epochs however short.
+    writes
+        The `writes.STYLES` in which its tasks write files.
+    interruption
+        ``stop`` or ``crash``, and the epoch in which that ends the first launch.
     """
 
     programs: tuple
@@ -164,6 +168,8 @@ class Job:
     moves_eagerly: bool = False
     thresholds: dict = field(default_factory=dict)
     failures: Failures | None = None
+    writes: tuple = ()
+    interruption: tuple = ()
 
     @property
     def status(self):
@@ -240,6 +246,22 @@ def with_kills(seed, *, is_large=False):
         jobs.append(_doomed_job(rng, left, per_host, is_large))
         left -= len(jobs[-1].failures.victims)
     return Launch(tuple(jobs), ranks, per_host, network, {} if is_large else _low_limits(rng, network))
+
+
+def with_files(seed):
+    """Return a launch whose jobs write files. Their ranks and hosts die, or they are stopped or crash as a whole."""
+    launch, rng = with_kills(seed), random.Random(f"{seed} with files")
+    styles = [
+        tuple(style for style in writes.STYLES if rng.random() < (0.15 if "shared" in style else 0.5))
+        for _ in launch.jobs
+    ]
+    jobs = [replace(job, writes=some or ("rows",)) for job, some in zip(launch.jobs, styles, strict=True)]
+    if seed % 3 == 0:
+        options = jobs[0].options | {"checkpoint": "checkpoints", "checkpoint_every": rng.choice([3, 5])}
+        interruption = rng.choice(["stop", "crash"]), rng.randrange(1, jobs[0].programs[0].epochs - 3)
+        jobs = [replace(jobs[0], options=options, interruption=interruption, failures=Failures(), errors=())]
+        launch = replace(launch, ranks=1, per_host=1) if seed % 2 else launch
+    return replace(launch, jobs=tuple(jobs))
 
 
 def _job(rng, scope, programs):

@@ -9,7 +9,7 @@ import pickle
 import signal
 import sys
 import time
-from contextlib import ExitStack, chdir
+from contextlib import ExitStack, chdir, suppress
 from functools import partial
 from importlib import import_module
 from itertools import accumulate, cycle
@@ -25,6 +25,7 @@ from taskgraph.core.rank.probes import install
 from taskgraph.core.snapshots.slots import SlotDir
 from tests.kills import as_graph, as_loop, values
 from tests.kills.plans import MOST_UNUSED_BYTES
+from tests.kills.writes import Writes
 from tests.programs import probes
 
 WORLD_RANK = int(os.environ["OMPI_COMM_WORLD_RANK"])
@@ -68,6 +69,24 @@ def unused_bytes(path):
         time.sleep(0.05)
 
 
+def interrupting(write, how, at):
+    """Return a `Writes.write` that stops or kills the job in an epoch of its first launch."""
+
+    def interrupted(self, epoch, on_commit):
+        write(self, epoch, on_commit)
+        if epoch < at or os.path.exists("launched again"):
+            return
+        if how == "crash":
+            os.kill(os.getpid(), signal.SIGKILL)
+        else:
+            with suppress(FileExistsError):
+                os.mkdir("stopped")
+                os.kill(os.getpid(), signal.SIGUSR1)
+            time.sleep(0.05)
+
+    return interrupted
+
+
 def run(number, job):
     """Run a job with its thresholds and its failures, and leave the process as it was."""
     with ExitStack() as stack:
@@ -101,7 +120,9 @@ def run(number, job):
             change(pacing, WORK_PER_COST=0)
 
         options = {"name": f"job{number}"}
-        if job.failures:  # without a fault, there would be no hook
+        if job.interruption:
+            change(Writes, write=interrupting(Writes.write, *job.interruption))
+        elif job.failures:  # without a fault, there would be no hook
             options["faults"] = job.failures.faults or "kill rank=0 epoch=1000000"
         return (as_graph if job.kind == "graph" else as_loop).run(job, **options)
 

@@ -18,7 +18,7 @@ from taskgraph.testing import mpirun
 from taskgraph.testing.leftovers import MARKER
 from taskgraph.testing.spmd import JobHung, LeftBehind, RunningJob
 from tests.helpers import over_ucx
-from tests.kills import model, plans
+from tests.kills import model, plans, writes
 from tests.kills.program import timeline
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -47,6 +47,8 @@ class Outcome:
         The programs of that job whose results are wrong.
     deaths
         The number of ranks that have died in each job that was right.
+    refusals
+        How many jobs have rightly refused to go on with a file that several tasks write.
     moves
         In how many of them tasks have moved without a death.
     met
@@ -60,6 +62,7 @@ class Outcome:
     suspects: list = field(default_factory=list)
     deaths: list = field(default_factory=list)
     relaunches: int = 0
+    refusals: int = 0
     moves: int = 0
     seconds: float = 0.0
     met: Counter = field(default_factory=Counter)
@@ -89,7 +92,7 @@ class Notes:
         return {int(rank) for text in unfinished for rank in self.all("rank", [text]) or [-1]}
 
     def lines_of(self, name):
-        return (self.directory / name).read_text().splitlines() if (self.directory / name).exists() else []
+        return [line for path in self.directory.glob(name) for line in path.read_text().splitlines()]
 
 
 def start(launch, jobs, directory, limit_s):
@@ -119,8 +122,10 @@ def wait_while_jobs_begin(running, directory, limit_s):
                 begun, since = now, time.monotonic()
 
 
-def is_excused(job, output):
+def is_excused(job, output, has_relaunched):
     """Return whether the deaths of a job excuse the way in which it has failed."""
+    if job.interruption:
+        return not has_relaunched
     if job.failures and STATE_IS_LOST in output:
         return job.failures.may_lose_state
     return job.failures and RESULT_IS_LOST in output and (job.kind == "run" or job.options.get("results") == "main")
@@ -135,16 +140,29 @@ def problem_of(job, notes, output):
     digests, calls = model.run(job.programs, job.seed, job.kind)
     if notes.all("results") != [" ".join(map(str, digests))]:
         return WRONG
-    made, commits = notes.lines_of("calls"), notes.lines_of("commits")
-    if set(made) != set(calls) or (len(made) > len(calls) and not job.failures):
+    made, commits = notes.lines_of("calls.*"), notes.lines_of("commits")
+    if sorted(made) != sorted(calls):
         return "has made the wrong calls of on_commit"
-    if job.counts_commits and set(map(int, commits)) != set(range(len(timeline(job.programs)))):
+    if job.counts_commits and [*map(int, commits)] != [*range(len(timeline(job.programs)))]:
         return "has made the wrong calls of committed"
+    if job.writes and writes.files_in(notes.directory) != expected_files(job):
+        return "has WRONG files"
     if "NOT PROTECTED" in output:
         return "has raised a false alarm"
     if max(map(int, notes.all("unused")), default=0) > plans.MOST_UNUSED_BYTES:
         return "has leaked shared memory"
     return ""
+
+
+def expected_files(job):
+    """Return what the files of a job hold after a plain run."""
+    programs = [job.programs[number] for number, _ in timeline(job.programs)]
+    epochs = [
+        [epoch for epoch, program in enumerate(programs) if job.kind == "run" or task not in program.idlers]
+        for task in range(programs[0].tasks)
+    ]
+    with tempfile.TemporaryDirectory() as name:
+        return writes.expected(job.writes, epochs, Path(name))
 
 
 def play(launch, limit_s=LIMIT_S):
@@ -172,10 +190,15 @@ def judge(outcome, jobs, directory, done):
         output = done.stderr.partition(f"job {number} begins")[2]
         until_next = output.partition(f"job {number + 1} begins")[0]
         outcome.problem = "has crashed a rank" if CRASH.search(until_next) else problem_of(job, notes, until_next)
-        if outcome.problem == "has failed" and is_excused(job, until_next):
+        is_refused = writes.SEVERAL_WRITERS in until_next and "out.shared" in until_next
+        if outcome.problem == "has failed" and is_refused:
+            outcome.problem, outcome.refusals = "", outcome.refusals + 1
+            return {}
+        if outcome.problem == "has failed" and is_excused(job, until_next, outcome.relaunches):
             outcome.problem, outcome.relaunches = "", outcome.relaunches + 1
-            for path in notes.directory.glob("notes.*"):
-                path.unlink()
+            for path in notes.directory.glob("notes.*" if "checkpoint" in job.options else "*"):
+                shutil.rmtree(path) if path.is_dir() else path.unlink()
+            (notes.directory / "launched again").touch()
             for later in range(number + 1, max(jobs) + 1):
                 shutil.rmtree(directory / str(later))
             return {number: replace(job, failures=plans.Failures())} | {n: jobs[n] for n in jobs if n > number}

@@ -30,10 +30,10 @@ from taskgraph.config import Config
 from taskgraph.errors import UsageError
 from taskgraph.loops.outputs import leader, report, trimming
 from taskgraph.loops.outputs.files import OutputFiles
-from taskgraph.loops.outputs.records import HOME
 from taskgraph.loops.outputs.start import ProgramStart
 from taskgraph.notices import say
 from taskgraph.state import file_events
+from taskgraph.state.outputs.scope import HOME
 
 STEPS, LIVES, LAG, LIMIT_S = 24, 9, 2, 60
 KILLED, STOPPED, FAILED = 9, 75, 3

@@ -19,10 +19,10 @@ from taskgraph import trace
 from taskgraph.config import Config
 from taskgraph.loops.outputs import trimming
 from taskgraph.loops.outputs.files import OutputFiles
-from taskgraph.loops.outputs.records import HOME
 from taskgraph.loops.outputs.start import ProgramStart
 from taskgraph.notices import say
 from taskgraph.state import file_events
+from taskgraph.state.outputs.scope import HOME
 
 STEPS, KILLED = 30, 9
 NAMES = ["a", "b c", "d/e", "d/f;\n%", "g/e", "g/h"]

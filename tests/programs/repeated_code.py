@@ -22,8 +22,8 @@ from random_files import IS_PRELOADED, tree
 
 from taskgraph import trace
 from taskgraph.loops.outputs import report, trimming
-from taskgraph.loops.outputs.records import HOME
 from taskgraph.notices import say
+from taskgraph.state.outputs.scope import HOME
 
 BETWEEN, STEPS, LIVES, WIDTH = 5, 12, 6, 32
 DIRECTORIES = "out", "out/deep", "frames"

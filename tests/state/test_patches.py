@@ -31,7 +31,7 @@ def test_the_page_has_each_row_of_the_table_and_no_other():
         importlib.import_module(library)
     for package in ("taskgraph.adapters.libraries", "taskgraph.loops.run.adapters"):
         for path in Path(importlib.import_module(package).__file__).parent.rglob("*.py"):
-            if re.search(r"patches\.|replace_function\(|made_by=", path.read_text(encoding="utf-8")):
+            if re.search(r"patches\.|replace_function\(|made_by=|before_calls\(", path.read_text(encoding="utf-8")):
                 importlib.import_module(f"{package}.{path.parent.name if path.stem == '__init__' else path.stem}")
     sections = dict(re.findall(r"^## (.*)\n((?:(?!## ).*\n)*)", PAGE.read_text(encoding="utf-8"), re.MULTILINE))
     for when, rows in TABLE.items():

@@ -192,7 +192,7 @@ def test_what_cannot_be_kept_is_refused_with_its_path_within_a_record(tmp_path):
     rows[5]["step"] = id(rows[3])
     with pytest.raises(Unkeepable, match=r"^rows\[5\]\['step'\] is based on the id\(\)"):
         prints(rows=rows)
-    with (tmp_path / "log").open("w") as rows[7]["of"][0].mass:
+    with (tmp_path / "log").open("w+") as rows[7]["of"][0].mass:
         with pytest.raises(Unkeepable, match=r"^rows\[7\]\['of'\]\[0\]\.mass is an open file"):
             prints(rows=rows)
 

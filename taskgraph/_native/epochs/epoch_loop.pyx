@@ -219,9 +219,10 @@ cdef class EpochLoop:
         """Return True if the committer takes the snapshot, if one is due, and commits. Otherwise the member does.
 
         The committer knows only full strides, and writes only arrays (`SlotWriter`). Its snapshot would lack the
-        pending calls of `on_commit`, the values with a delay and the log.
+        pending calls of `on_commit`, the values with a delay, the log and the lengths of files.
         """
-        cdef bint has_more_than_arrays = self.replicas.has_calls or self.replicas.has_delays or self.has_log_file
+        cdef bint has_files = self.has_log_file or self.replicas.has_files
+        cdef bint has_more_than_arrays = self.replicas.has_calls or self.replicas.has_delays or has_files
         if self.fast is None or <int>self.shutdowns.asked != NO_END or report.needs_lockstep:
             return False
         if report.is_cut_short or (has_more_than_arrays and self.fast.is_planned()):

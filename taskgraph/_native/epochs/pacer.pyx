@@ -94,7 +94,7 @@ cdef class Pacer:
         self.is_small = self.is_small and backed_up <= SMALL_BACKUP_BYTES and not self.replicas.has_delays
         # With little state, the calls themselves make the cost of a snapshot, and waiting would only raise it.
         self.delays_calls, self.allows_calls_at = not self.is_small, 0.0
-        self.is_small = self.is_small and not (config.lookahead or config.log)
+        self.is_small = self.is_small and not (config.lookahead or config.log or self.replicas.epochs_write)
         is_pace_given = config.protect_every is not None or config.max_lost_s is not None or config.lookahead
         self.awaits_commits = not is_pace_given and any([replica.overrides_committed for replica in primaries])
         return 0
@@ -113,6 +113,7 @@ cdef class Pacer:
 
         # Changed attributes, values in flight and the copies of an unbuilt backup appear in the course of a generation.
         if not self.delays_calls and (self.replicas.has_objects or self.replicas.has_delays
+                                      or (self.is_small and self.replicas.epochs_write)
                                       or self.replicas.unbuilt_bytes > SMALL_BACKUP_BYTES):
             self.weigh()
         if is_wanted:

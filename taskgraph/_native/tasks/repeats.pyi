@@ -23,6 +23,8 @@ class ReplicasBase:
     has_calls: bool
     has_delays: bool
     has_objects: bool
+    has_files: bool
+    epochs_write: bool
     call_bytes: int
     unbuilt_bytes: int
     next_audit: Epoch

@@ -16,6 +16,7 @@ from taskgraph.adapters import (
     OpenFile,
     announce_files,
     arrays,
+    before_calls,
     declare,
     imported,
     instances_of,
@@ -99,6 +100,15 @@ def _is_on_disk(value: Any) -> bool:
     return _is_open_file(type(value)) and bool(value) and value.file.mode != "r" and value.file.driver != "core"
 
 
+def _place_of(dataset: Any) -> tuple[str, str] | None:
+    return (dataset.file.filename, dataset.name) if _is_on_disk(dataset) else None
+
+
+def _resizes(dataset: Any, size: Any, axis: int | None = None) -> None:
+    with suppress(TypeError, IndexError):  # h5py says what is wrong
+        arrays.note_resize(_place_of(dataset), dataset.shape if axis is None else dataset.shape[axis], size)
+
+
 _FLAGS = {"r": os.O_RDONLY, "w": os.O_RDWR | os.O_TRUNC}
 
 announce_files("h5py._hl.files.make_fid", lambda name, mode, *_, **__: [(name, _FLAGS.get(mode, os.O_RDWR))])
@@ -106,3 +116,5 @@ arrays.register_arrays(on_disk=_is_on_disk)
 declare(_is_open_file, handle=True)
 declare("h5py.AttributeManager", handle=True)
 register_files(_open_files)
+arrays.watch_items("h5py.Dataset", _place_of, lambda dataset: not getattr(dataset, "_readonly", False))
+before_calls("h5py.Dataset.resize", _resizes)

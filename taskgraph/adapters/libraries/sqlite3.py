@@ -1,12 +1,25 @@
-"""sqlite3, for `taskgraph.steps`: a connection stays as it is, and its file goes back beneath it."""
+"""sqlite3: under `taskgraph.steps` a connection stays as it is, and its file goes back beneath it.
+
+Other programs cannot roll a database back. They are told of the statements that a repeat would apply twice.
+"""
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from collections.abc import Iterator
 from contextlib import suppress
+from typing import Any
 
-from taskgraph.adapters import OpenFile, instances_of, not_protected, register_files
+from taskgraph.adapters import (
+    OpenFile,
+    before_calls,
+    instances_of,
+    not_protected,
+    note_reset,
+    note_update,
+    register_files,
+)
 from taskgraph.errors import UsageError
 from taskgraph.state.register import scratch
 
@@ -17,6 +30,11 @@ MOST_REFUSALS = 10
 def _ask(connection: sqlite3.Connection, pragma: str) -> list[tuple[object, ...]]:
     """Return plain rows, whatever the program has set as `row_factory`."""
     return sqlite3.Cursor(connection).execute(f"PRAGMA {pragma}").fetchall()
+
+
+def _path_of(connection: sqlite3.Connection) -> str:
+    path = _ask(connection, "database_list")[0][2]
+    return path.decode() if isinstance(path, bytes) else str(path)
 
 
 class _Database:
@@ -60,8 +78,7 @@ def _databases() -> list[OpenFile]:
     found: dict[str, _Database] = {}
     for connection in instances_of(sqlite3.Connection):
         with suppress(sqlite3.Error):  # it is closed, or belongs to another thread
-            path = _ask(connection, "database_list")[0][2]
-            if path := path.decode() if isinstance(path, bytes) else str(path):
+            if path := _path_of(connection):
                 found.setdefault(path, _Database(path)).connections.append(connection)
     connections = [connection for one in found.values() for connection in one.connections]
     cursors = [one for one in instances_of(sqlite3.Cursor) if one.connection in connections] if found else []
@@ -70,4 +87,23 @@ def _databases() -> list[OpenFile]:
     return [OpenFile(path, one.flush, False, one.close, one.reopen, needs_inode=True) for path, one in found.items()]
 
 
+_ADDS = re.compile(
+    r"\s*(INSERT\s+INTO\b(?!.*\bON\s+CONFLICT\b)|(INSERT|UPDATE)\b.*\b(\w+)\s*=\s*\3\s*[-+*/|])", re.I | re.S
+)
+_CLEARS = re.compile(r"\s*(DELETE|DROP)\b", re.I)
+_DOUBLED = "a database that is added to. Give the rows a key, and write them with INSERT OR REPLACE"
+
+
+def _executes(owner: Any, statement: object = "", *_: object) -> None:
+    if not isinstance(statement, str) or not (_ADDS.match(statement) or _CLEARS.match(statement)):
+        return
+    with suppress(sqlite3.Error):  # the statement will fail too
+        if (path := _path_of(getattr(owner, "connection", owner))) and _CLEARS.match(statement):
+            note_reset(path)
+        elif path:
+            note_update(path, _DOUBLED)
+
+
 register_files(_databases)
+for _method in "Connection.execute", "Connection.executemany", "Cursor.execute", "Cursor.executemany":
+    before_calls(f"sqlite3.{_method}", _executes)

@@ -5,14 +5,11 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from queue import SimpleQueue
 
 from taskgraph.core.etcd.coordinator import Coordinator
 from taskgraph.core.protocol.etcd_keys import NOTES
-from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.errors import CoordinatorError
 from taskgraph.ids import Rank
 
@@ -24,17 +21,10 @@ _MAX_KEYS, _MAX_BYTES = 100, 1 << 20
 
 
 class EtcdBoard:
-    """The `Board` of a rank. A note outlives the rank that has written it.
+    """The `Board` of a rank. A note outlives the rank that has written it."""
 
-    Parameters
-    ----------
-    attempt, job
-        The attempt, if the job has a supervisor, and the job's name. etcd forgets an attempt, so the ranks that see the
-        supervisor's directory leave copies of their notes there.
-    """
-
-    def __init__(self, coordinator: Coordinator, rank: Rank, attempt: SupervisedAttempt | None, job: str) -> None:
-        self._coordinator, self._rank, self._attempt, self._job = coordinator, rank, attempt, job
+    def __init__(self, coordinator: Coordinator, rank: Rank) -> None:
+        self._coordinator, self._rank = coordinator, rank
         self._answers: dict[str, list[bytes]] = {}
         self._requests = SimpleQueue[Callable[[], None] | None]()
         self._thread: threading.Thread | None = None
@@ -67,15 +57,6 @@ class EtcdBoard:
         """Return the notes that `fetch` has read, once. None: they have not arrived."""
         return self._answers.pop(subject, None)
 
-    def before_relaunch(self, subject: str) -> list[bytes]:
-        """Return the notes of the latest earlier attempt that has left any on a subject."""
-        for number in reversed(range(0 if self._attempt is None else self._attempt.number)):
-            with suppress(OSError):
-                pattern = self._copy(number, subject, "*")
-                if notes := [path.read_bytes() for path in pattern.parent.glob(pattern.name)]:
-                    return notes
-        return []
-
     def close(self) -> None:
         """Drop the remaining requests."""
         self._is_closed = True
@@ -97,13 +78,6 @@ class EtcdBoard:
                 log.debug("notes were not exchanged with the other ranks: %s", error)
 
     def _write(self, notes: Mapping[str, bytes]) -> None:
-        if self._attempt is not None:
-            with suppress(OSError):  # the directory is on another machine
-                for subject, note in notes.items():
-                    path = self._copy(self._attempt.number, subject, str(self._rank))
-                    draft = path.with_suffix(".draft")
-                    draft.write_bytes(note)
-                    draft.replace(path)
         self._coordinator.write({self._key(subject): note for subject, note in notes.items()})
 
     def _read(self, subject: str) -> None:
@@ -112,7 +86,3 @@ class EtcdBoard:
 
     def _key(self, subject: str) -> str:
         return f"{NOTES}{subject}/{self._rank}"
-
-    def _copy(self, number: int, subject: str, rank: str) -> Path:
-        assert self._attempt is not None
-        return self._attempt.directory / f".board.{self._job}.{self._attempt.job}.{number}.{subject}.{rank}.note"

@@ -88,6 +88,8 @@ class Topic(IntEnum):
     """To the children: whether a boundary has become safe by being written to disk (`DiskOutcome`)."""
     NO_BACKUPS = 28
     """To all neighbors in the tree: a host has no room for the default backup of a loop, so send no further copies."""
+    GATHERED = 29
+    """To the parent: the values of a subtree. To the children: those of all ranks (`engine.worker.output_files`)."""
     REPLICATES = 30
     """To a neighbor in the tree of a replicated object: check that you have this object too (`agreement`).
 

@@ -121,7 +121,13 @@ def _run(
     if checkpoints is not None and stored is not None:
         stored.use_checkpoints(checkpoints)
     control = Alone(observer, checkpoints)
-    worker = Worker(definition, 0, HERE, resume_point.decision, None, checkpoints or NoSnapshots(), control)
+    outputs = partial(definition.outputs, resume_point.run, is_over=resume_point.is_over)
+    snapshots, is_restored = checkpoints or NoSnapshots(), checkpoints is not None or config.rehearse
+    worker = Worker(
+        definition, 0, HERE, resume_point.decision, None, snapshots, control, outputs=outputs if is_restored else None
+    )
+    if checkpoints is not None:
+        checkpoints.before_each(worker.sync_outputs)
     observer.follow(partial(worker.log.curves, only_newest=True))
     if config.rehearse and definition.user_tasks is not None:  # loops implement rehearsals themselves
         control.rehearse = worker.rehearse

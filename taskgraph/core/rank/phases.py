@@ -199,7 +199,7 @@ class RankStart:
         first, self.handed_over = hand_over(communicator, self.resume_point.decision, directory)
         first = replace(first, weights=self._placed.weights) if self._placed.weights else first
 
-        self.board = EtcdBoard(self.coordinator, site.rank, site.attempt, config.name)
+        self.board = EtcdBoard(self.coordinator, site.rank)
         self.ledger, self.crowding = open_ledger(communicator, config, site, first)
         self.definition.joined(JoinedRanks(communicator, site.local, directory.path, directory.rank_status, self.board))
 

@@ -76,6 +76,7 @@ def run_job(start: RankStart) -> int:
             trace.hook = RankRecorder(plan, config.num_tasks, lambda: worker.primaries)
         background.watching.start(worker)
         if checkpointing is not None:
+            checkpointing.before_each(worker.sync_outputs)
             checkpointing.follow(worker.callbacks, control.discard_epoch)
         ending = _work(worker, control, background, definition)
         if heartbeat is not None and not ending.is_cut_short:
@@ -189,8 +190,18 @@ def _worker(
     snapshots = HostSnapshots(
         shared.slots, shared.commits, site.index, files, start.room, is_on_disk=definition.config.snapshots == "disk"
     )
+    outputs = partial(definition.outputs, site.attempt_id, is_over=start.resume_point.is_over)
     worker = Worker(
-        definition, site.rank, site.host, decision, connect, snapshots, control, handed_over, background.live_writer
+        definition,
+        site.rank,
+        site.host,
+        decision,
+        connect,
+        snapshots,
+        control,
+        handed_over,
+        background.live_writer,
+        outputs,
     )
     return worker, control
 

@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
 from time import monotonic
+from typing import Protocol
 
 from taskgraph._native.tasks.logged import RankLogBase, Series, TaskLogBase, rows_as_text
 from taskgraph.config import Config
@@ -73,7 +74,7 @@ class RankLog(RankLogBase):
         for task in self._tasks:
             task.rank = self
         if self.file is None:
-            if any(self._tasks):
+            if any(task.has_rows for task in self._tasks):
                 self._warn_once("the job was resumed without log=, so its log file will stay incomplete")
         elif not self._is_open:
             _prepare(self.file)
@@ -174,6 +175,13 @@ class RankLog(RankLogBase):
             log.warning(message, *arguments)
 
 
+class SavedFiles(Protocol):
+    """The lengths of the files that a task appends to. It is truthy if there is anything to save."""
+
+    def save(self) -> bytes:
+        """Return them for a snapshot."""
+
+
 class TaskLog(TaskLogBase):
     """The logged rows of one task. The object is truthy if it has anything to save in a snapshot.
 
@@ -181,6 +189,11 @@ class TaskLog(TaskLogBase):
     ----------
     calls
         The task's `on_commit` calls. They are used only to find out whether an epoch is running.
+
+    Attributes
+    ----------
+    files, of_files
+        What saves the lengths of the task's other files, and what it had saved in the snapshot that was restored.
     """
 
     rank: RankLog
@@ -191,8 +204,15 @@ class TaskLog(TaskLogBase):
         self._unwritten = bytearray()
         self._written = Written()
         self._segment: str | None = None
+        self.files: SavedFiles | None = None
+        self.of_files = b""
 
     def __bool__(self) -> bool:
+        return self.has_rows or bool(self.of_files if self.files is None else self.files)
+
+    @property
+    def has_rows(self) -> bool:
+        """Whether the task has ever logged a row for the job's file."""
         return bool(self.rows or self._unwritten or self._written.segments or self._written.checksum)
 
     def encode(self) -> int:
@@ -221,19 +241,21 @@ class TaskLog(TaskLogBase):
         self._unwritten.clear()
 
     def save(self) -> bytes:
-        """Return the state for a snapshot. It is empty if there are no rows."""
+        """Return the state for a snapshot. It is empty if there are no rows and no files."""
         if not self:
             return b""
         unwritten = self.encode()
         if self.rank is not None:  # a restored task is saved to measure it, before its rank has adopted the log
             # Write sooner, or frequent snapshots would copy the same rows again and again.
             self.rank.room -= unwritten >> 10
-        return pickle.dumps((self._written.segments, self._written.checksum, self._unwritten), protocol=5)
+        files = self.of_files if self.files is None else self.files.save() if self.files else b""
+        state = self._written.segments, self._written.checksum, self._unwritten, *([files] if files else [])
+        return pickle.dumps(state, protocol=5)
 
     def load(self, saved: bytes) -> None:
         """Roll back to the rows of a snapshot."""
-        segments, checksum, unwritten = pickle.loads(saved) if saved else ({}, 0, b"")
-        self._unwritten = bytearray(unwritten)
+        segments, checksum, unwritten, *files = pickle.loads(saved) if saved else ({}, 0, b"")
+        self._unwritten, self.of_files = bytearray(unwritten), b"".join(files)
         self.rows, self._written, self._segment = [], Written(segments, checksum), None
 
 

@@ -23,7 +23,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import count
+from itertools import chain, count
 from pathlib import Path
 from typing import NamedTuple
 
@@ -84,14 +84,18 @@ class CsvLog:
 
     @classmethod
     def of_job(cls, config: Config) -> CsvLog | None:
-        """Return the file that the option ``log`` names: a ``.csv`` file, or one in a directory for several jobs."""
+        """Return the file that the option ``log`` names: a ``.csv`` file, or one in a directory for several jobs.
+
+        If an earlier job of this program has that file, the name of the job goes before the suffix.
+        """
         if config.log is None:
             return None
         place = Path(config.log).expanduser().resolve()
-        if place.suffix.lower() == ".csv":
-            return cls(place)
         continued = (config.checkpoint, config.name) if config.checkpoint else None
-        paths = (place / f"{config.name}{f'.job{number}' if number > 1 else ''}.csv" for number in count(1))
+        names = (f"{config.name}{f'.job{number}' if number > 1 else ''}" for number in count(1))
+        paths: Iterable[Path] = (place / f"{name}.csv" for name in names)
+        if place.suffix.lower() == ".csv":
+            paths = chain([place], (place.with_suffix(f".{name}{place.suffix}") for name in names))
         return cls(next(path for path in paths if _taken.get(path) in (None, continued)))
 
     @property
@@ -188,7 +192,7 @@ class CsvLog:
 
 
 def reserve_log(config: Config) -> None:
-    """Keep later jobs of this program that log to the same directory from replacing the file of this job."""
+    """Keep later jobs of this program with the same ``log`` from replacing the file of this job."""
     if (log := CsvLog.of_job(config)) is not None:
         _taken[log.path] = config.checkpoint, config.name
 

@@ -54,6 +54,8 @@ class ProgramEnd:
         The last job with checkpoints.
     record_program
         Stores the program's `JobNote` beside that job. None unless ``taskgraph run`` needs the note.
+    num_jobs
+        How many jobs this script has begun.
     has_found_checkpoint, has_new_work
         Whether any job of this script has started from a checkpoint, and whether any has had to compute.
     vouched, emptied_logs
@@ -65,6 +67,7 @@ class ProgramEnd:
     def __init__(self) -> None:
         self.finished: Config | None = None
         self.replaces_root = self.knows_main = self.lacks_result = False
+        self.num_jobs = 0
         self.has_found_checkpoint = self.has_new_work = False
         self.last_job: Visit | None = None
         self.record_program: Callable[[JobNote], None] | None = None
@@ -80,6 +83,7 @@ class ProgramEnd:
     def begin_job(self) -> None:
         """Note that a job is about to start."""
         self._has_failed, self._has_results, self._pid = False, True, os.getpid()
+        self.num_jobs += 1
 
     def add_series(self, mark: StoreMark, series: str) -> bool:
         """Register the files of a series, to be removed when the program ends. Return whether the series is new."""

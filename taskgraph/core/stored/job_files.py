@@ -158,11 +158,17 @@ class JobFiles:
                 is_removed = not is_still_there(path, stored) if is_log else keeps_all and not stamp_of(path)
                 if is_removed:
                     found.append(path)
-        return found
+        rolled_back = {*FILE_USE.rolled_back(found), *FILE_USE.copies(found)} if found else ()
+        return [path for path in found if path not in rolled_back]
 
     @cached_property
     def _differing_outputs(self) -> dict[str, bool]:
-        differing = (path for path, one in self.during.outputs.items() if one and not is_still_there(path, one))
+        outputs = self.during.outputs
+        differing = [path for path, one in outputs.items() if one and not is_still_there(path, one)]
+        copies = FILE_USE.copies(differing) if differing else {}
+        differing = [
+            path for path in differing if not any(is_still_there(one, outputs[path]) for one in copies.get(path, ()))
+        ]
         return {path: is_lost for path in differing if (is_lost := self._is_lost(path)) is not None}
 
     def _is_lost(self, path: str) -> bool | None:

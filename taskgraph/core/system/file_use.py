@@ -14,7 +14,7 @@ import os
 import re
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from types import CodeType
 from typing import NamedTuple
@@ -119,9 +119,15 @@ class FileUse:
         For each text with a time stamp that now names a link, the text that names the folder behind it.
     log
         The file into which this process has merged the log of the current job.
+    rolled_back
+        Returns those of some paths that the restore of an unfinished job will bring back, or else refuse.
+    copies
+        Returns for some paths the copies that were made before the setup code emptied them, and that a job puts back.
     """
 
     def __init__(self) -> None:
+        self.rolled_back: Callable[[Iterable[str]], set[str]] = lambda paths: set()
+        self.copies: Callable[[Iterable[str]], dict[str, list[str]]] = lambda paths: {}
         self.clear()
 
     def clear(self) -> None:

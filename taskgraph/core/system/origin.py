@@ -188,7 +188,10 @@ def is_library(file: str) -> bool:
         directory = os.path.dirname(os.path.abspath(file))
         while os.path.exists(os.path.join(directory, "__init__.py")):
             directory = os.path.dirname(directory)
-        return any(name.endswith(".dist-info") for name in os.listdir(directory))
+        # A namespace package has no ``__init__.py``.
+        above = [] if directory in sys.path else [one for one in sys.path[1:] if directory.startswith(f"{one}/")]
+        places = [directory, *filter(None, above)]
+        return any(name.endswith(".dist-info") for place in places for name in os.listdir(place))
     return False
 
 

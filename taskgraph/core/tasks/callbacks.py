@@ -7,6 +7,8 @@ lists them as pending, and a resume would repeat them unless it learns how far t
 from __future__ import annotations
 
 import sys
+import time
+from collections.abc import Callable
 from typing import NamedTuple
 
 from taskgraph.errors import EpochAborted
@@ -21,6 +23,8 @@ class Called(NamedTuple):
 
 
 ALL_CALLED = Called(sys.maxsize, sys.maxsize)
+STOP_WAIT_S = 5.0
+"""How long a job that stops waits for the threads of its calls. The next run repeats the calls that are not done."""
 
 
 class CallbackProgress:
@@ -36,6 +40,8 @@ class CallbackProgress:
         Whether the main thread is running callbacks.
     calls, committed
         The fields of `Called`, by task. The main thread updates them after each callback.
+    unfinished
+        `CommitCalls.done_within` of each task that has made calls.
     """
 
     def __init__(self) -> None:
@@ -48,6 +54,7 @@ class CallbackProgress:
         self.is_calling = False
         self.calls: dict[TaskId, int] = {}
         self.committed: dict[TaskId, Epoch] = {}
+        self.unfinished: dict[TaskId, Callable[[float], int]] = {}
 
     def proceed(self) -> None:
         """Raise EpochAborted if no further callback may begin. The rank then waits for the end of the job."""
@@ -60,7 +67,9 @@ class CallbackProgress:
         self._halted = generation
         return not self.is_calling
 
-    def by_task(self) -> dict[TaskId, Called]:
-        """Return the progress of each task that has run a callback."""
-        calls, committed = self.calls.copy(), self.committed.copy()
+    def by_task(self, wait_s: float = STOP_WAIT_S) -> dict[TaskId, Called]:
+        """Return the progress of each task that has run a callback. Wait for the work that its calls have started."""
+        calls, committed, until = self.calls.copy(), self.committed.copy(), time.monotonic() + wait_s
+        for task, done_within in self.unfinished.copy().items():
+            calls[task] = max(calls[task], done_within(max(until - time.monotonic(), 1e-9)))
         return {task: Called(calls.get(task, 0), committed.get(task, 0)) for task in calls.keys() | committed.keys()}

@@ -19,10 +19,11 @@ import io
 import marshal
 import pickle
 import sys
+import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType
-from typing import Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 import numpy as np
 
@@ -50,6 +51,20 @@ _INSTEAD = (
 )
 
 
+IsDone = Callable[[float], bool]
+"""Returns whether the futures and threads that a call has started have ended, now or within some seconds."""
+
+
+class CallWatcher(Protocol):
+    """Follows what the callbacks of a task do."""
+
+    def begin(self, turn: int, *, is_committed: bool = False) -> None:
+        """Note that the call with a number begins, or ``committed`` for an epoch."""
+
+    def end(self) -> IsDone | None:
+        """Note that it has returned. Return None unless it has left work running."""
+
+
 class CommitCalls:
     """The pending calls of one task, in the order in which they were registered.
 
@@ -61,6 +76,8 @@ class CommitCalls:
         For the audit. Both first get a key of the function. The former also gets the function and its arguments in the
         first two epochs that register it. The latter gets the epoch of each call, and may return a function to call
         after it.
+    watcher
+        Without one, a call is done when it returns.
     """
 
     def __init__(self, task: object) -> None:
@@ -72,9 +89,14 @@ class CommitCalls:
         self.on_new_function: Callable[[object, Callable[..., object], tuple[Any, ...]], None] | None = None
         self.before_call: Callable[[object, Epoch], Callable[[], None] | None] | None = None
         self._known_until: dict[object, Epoch] = {}
+        self.watcher: CallWatcher | None = None
+        self._loaded: tuple[_Call, ...] = ()
+        self._unfinished: deque[tuple[_Call, IsDone | None]] = deque()
+        """The calls that have returned, from the first whose work still runs."""
+        self._done = 0
 
     def __len__(self) -> int:
-        return len(self._waiting)
+        return len(self._waiting) + len(self._unfinished)
 
     def add(
         self, epoch: Epoch, function: Callable[..., object], arguments: tuple[Any, ...], keywords: Mapping[str, Any]
@@ -148,11 +170,13 @@ class CommitCalls:
 
     def is_due(self, epoch: Epoch) -> bool:
         """Return True if a call of this epoch or an earlier one is pending."""
-        return bool(self._waiting) and self._waiting[0][0] >> _INDEX_BITS <= epoch
+        return bool(self._unfinished) or (bool(self._waiting) and self._waiting[0][0] >> _INDEX_BITS <= epoch)
 
     def make_all(self, epoch: Epoch, made: Callable[[int], None]) -> None:
         """Run the pending calls of an epoch and of earlier ones. After each, give `made` what `make` has returned."""
         waiting, end = self._waiting, (epoch + 1) << _INDEX_BITS
+        if self._unfinished:
+            made(self.settle())
         while waiting and waiting[0][0] < end:
             made(self.make())
 
@@ -162,7 +186,7 @@ class CommitCalls:
         Returns
         -------
         int
-            All calls with a lower number have been made.
+            All calls with a lower number are done.
         """
         call = self._waiting[0]
         number, data = call[0], call[1]
@@ -171,6 +195,8 @@ class CommitCalls:
         else:
             function, arguments, keywords = self._unpickled(data)
         after = None if self.before_call is None else self.before_call(_key_of(function), number >> _INDEX_BITS)
+        if (watcher := self.watcher) is not None:
+            watcher.begin(number)
         try:
             function(*arguments, **keywords)
             if sys.stdout is not None:
@@ -181,21 +207,51 @@ class CommitCalls:
                 error.add_note("It must not change the state of the task.")
             raise
         finally:
+            is_done = None if watcher is None else watcher.end()
             if after is not None:
                 after()
-        self._waiting.popleft()
-        return number + 1
+        self._unfinished.append((self._waiting.popleft(), is_done))
+        return self.settle()
+
+    def settle(self, wait_s: float = 0.0) -> int:
+        """Forget the calls that are done, or will be within some time. Return a number as `make` does."""
+        self._done = self.done_within(wait_s)
+        while self._unfinished and self._unfinished[0][0][0] < self._done:
+            self._unfinished.popleft()
+        return self._done
+
+    def done_within(self, wait_s: float) -> int:
+        """Return the result of `settle`, and change nothing. Any thread may call this to wait."""
+        done, until = self._done, time.monotonic() + wait_s
+        for call, is_done in self._unfinished.copy() if wait_s else self._unfinished:
+            if is_done is not None and not is_done(until - time.monotonic()):
+                break
+            done = call[0] + 1
+        return done
+
+    def first_turn(self, boundary: Epoch | None) -> int:
+        """Return the number of the first call that is not done, or else of the first after a boundary, if given."""
+        if self._unfinished or self._waiting:
+            return self._unfinished[0][0][0] if self._unfinished else self._waiting[0][0]
+        return sys.maxsize if boundary is None else boundary << _INDEX_BITS
+
+    def rewind(self, boundary: Epoch) -> int:
+        """Make all calls of the restored snapshot pending again, and return `first_turn`."""
+        self._waiting = deque(self._loaded)
+        return self.first_turn(boundary)
 
     def _unpickled(self, data: bytes) -> Any:
         return unpickled_for(self._task, data)
 
     def save(self) -> bytes:
         """Return the pending calls as bytes for a snapshot. Without pending calls the result is empty."""
-        return pickle.dumps(tuple(self._waiting), protocol=5) if self._waiting else b""
+        calls = (*(call for call, _ in self._unfinished), *self._waiting)
+        return pickle.dumps(calls, protocol=5) if calls else b""
 
     def load(self, data: bytes | bytearray, calls_done: int = 0) -> None:
         """Restore the pending calls from a snapshot, except those numbered below `calls_done`, which have been made."""
-        self._waiting = deque(pickle.loads(data) if data else ())
+        self._loaded, self._done = pickle.loads(data) if data else (), 0
+        self._waiting, self._unfinished = deque(self._loaded), deque()
         self.forget(calls_done)
         self.is_open = True
 
@@ -203,6 +259,11 @@ class CommitCalls:
         """Remove the calls with a number below `calls_done`, which have been made."""
         while self._waiting and self._waiting[0][0] < calls_done:
             self._waiting.popleft()
+
+
+def epoch_of_call(number: int) -> Epoch:
+    """Return the epoch that has registered the call with a number."""
+    return number >> _INDEX_BITS
 
 
 def _key_of(function: object) -> object:

@@ -19,6 +19,7 @@ from taskgraph.state.adapter import SCRATCH_OBJECTS, adapter_of
 from taskgraph.state.entries import Missing
 from taskgraph.state.packed import Large, Packed
 from taskgraph.state.pickling import StatePickler
+from taskgraph.state.reopened import can_be_reopened, reduce_output
 from taskgraph.state.roles import LOCKS, drops_attributes, is_handle, is_value
 from taskgraph.state.whole import reduce_by_attributes
 
@@ -56,6 +57,8 @@ class _Pickler(StatePickler):
             return _NOTHING
         if _is_code_or_value(value):
             return self._reduce_readable(value)
+        if file := id(value) not in SCRATCH_OBJECTS and reduce_output(value):
+            return file
         if is_handle(value):
             return _reduce_handle(value)
         if drops_attributes(value):
@@ -97,7 +100,7 @@ def _is_code_or_value(value: object) -> bool:
 def is_renewed(handle: object) -> bool:
     """Return whether a restore gives a task a handle that is as good as this one, such as a new lock."""
     is_known = isinstance(handle, (*LOCKS, logging.Logger, ThreadPoolExecutor)) or adapter_of(type(handle)).renew
-    return bool(is_known) and id(handle) not in SCRATCH_OBJECTS
+    return bool(is_known or can_be_reopened(handle)) and id(handle) not in SCRATCH_OBJECTS
 
 
 def is_method_of_lost_handle(value: object, known: Container[int]) -> bool:

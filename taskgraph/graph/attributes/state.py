@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import pickle
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from taskgraph._native.state.checks import Guard, SameArray
 from taskgraph._native.state.generators import Stream, next_turn
@@ -128,19 +128,21 @@ class AttributeState(TaskAttributes):
             firsts = {path: self._firsts[path] for path in objects.changed if path in self._firsts}
             preamble = Preamble(
                 *self._key, self._has_drawn, self._process.edit, list(objects.changed),
-                objects.dropped, objects.totals, [node.path for node in objects.unreadable], self._name_lost(lost),
-                firsts, counters.read(self._counting, objects.watch.paths),
+                objects.dropped, objects.totals, [node.path for node in objects.unreadable],
+                self._name_lost(lost, contents), firsts, counters.read(self._counting, objects.watch.paths),
             )  # fmt: skip
             parts = self._to_parts(pickle.dumps(tuple(preamble)), state)
         self._parts = parts if self.is_constant else None
         return parts
 
-    def _name_lost(self, lost: Sequence[object]) -> list[str]:
+    def _name_lost(self, lost: Sequence[object], contents: Mapping[str, object]) -> list[str]:
         """Return the paths of the unreadable objects that epochs have made, and report each class once."""
         objects = self.objects
         for value in {type(one): one for one in lost if type(one) not in self._lost}.values():
             entries = variables.entries_in(objects, digests=False)
-            path = next((path for path, one in entries.items() if one.slot.value is value), "an attribute")
+            holders = (path for path, one in contents.items() if type(value) in map(type, objects.dump(one, None)[1]))
+            exact = (path for path, one in entries.items() if one.slot.value is value)
+            path = next(exact, None) or next(holders, "an attribute")
             is_covered = any(path == root or path.startswith((f"{root}.", f"{root}[")) for root in objects.covered)
             self._lost[type(value)] = "" if is_covered else objects.shown(path)
             if not is_covered:

@@ -21,9 +21,9 @@ from taskgraph.core.system.once import shared_logger
 from taskgraph.core.tasks.processor import refuse_if_suspending
 from taskgraph.errors import UsageError
 from taskgraph.graph.attributes.process import ProcessState
-from taskgraph.graph.audit.committed_files import CommittedFiles
 from taskgraph.graph.audit.disk_arrays import FilesOfTask
 from taskgraph.graph.audit.driver_data import DriverData
+from taskgraph.graph.audit.emptied_arrays import refuse_emptied_arrays
 from taskgraph.graph.audit.late_reads import LateReads
 from taskgraph.graph.audit.mpi_calls import MpiCalls
 from taskgraph.graph.imports import around_imports
@@ -81,7 +81,6 @@ class GraphAudit:
         code: UserCode,
     ) -> None:
         self._process, self._build, self._board, self._code = process, build, board, code
-        self._files = CommittedFiles(board, is_strict=bool(config.strict))
         self._mpi_calls = MpiCalls(self._on_finding)
         self._reporter = GapReporter(is_strict=bool(config.strict))
         self._epochs, self._is_done, self._has_restored = config.epochs, False, bool(config.rehearse)
@@ -141,9 +140,8 @@ class GraphAudit:
             if self._driver_data is not None and any(replica.id == 0 for replica in primaries) and not self._has_begun:
                 self._driver_data.post()
             self._watch_first_tasks()
-            self._files.begin(boundary)
             self._patch()
-        self._files.refuse_emptied_arrays(lambda: self._mappings_read(primaries))
+        refuse_emptied_arrays(boundary, lambda: self._mappings_read(primaries))
         self._has_begun, self._is_watching, self._began = True, True, time.perf_counter()
         self._report()
         return boundary
@@ -196,7 +194,6 @@ class GraphAudit:
             for gap in [gap for one in self._replicated for gap in one.findings(goes_on=self._is_watching)]:
                 self._note(gap)
             self._look_at_hazards()
-            self._files.look()
             self._mpi_calls.watch()
         self._report()
         if self._is_broken:
@@ -221,7 +218,6 @@ class GraphAudit:
         self._process.pause()
         if not self._is_broken:
             with self._harmless():
-                self._files.last_look()
                 self._look_at_hazards()
                 if self._board is not None and self._driver_data is not None and self._driver_data.awaits_answer:
                     self._board.wait()
@@ -242,9 +238,6 @@ class GraphAudit:
         self._is_watching = False
         around_imports(None)
         self._mpi_calls.close()
-        self._files.close()
-        for gap in self._files.findings():  # the job may be stopping, and there may be no further look
-            self._tell(gap, None, may_raise=False)
         for _, _, files in self._watched.values():
             files.close()
 
@@ -268,7 +261,7 @@ class GraphAudit:
     def _report(self) -> None:
         if self._reporter.refusal is not None:  # the program may have caught it
             raise self._reporter.refusal
-        gaps, self._unreported = self._unreported | {gap.subject: gap for gap in self._files.findings()}, {}
+        gaps, self._unreported = self._unreported, {}
         for key, gap in gaps.items():
             self._tell(gap, key, may_raise=True)
 

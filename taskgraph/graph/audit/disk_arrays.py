@@ -7,6 +7,7 @@ epochs have written elsewhere. The first use after a boundary decides. It is a m
 
 from __future__ import annotations
 
+import io
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from types import FrameType
@@ -20,7 +21,6 @@ from taskgraph.core.snapshots.replica import Replica
 from taskgraph.graph.attributes.state import AttributeState
 from taskgraph.graph.audit.attribute_watch import AttributeWatch, attributes_of_task
 from taskgraph.graph.audit.calls import followed
-from taskgraph.graph.audit.task_digests import is_output
 from taskgraph.state.adapter import SCRATCH_OBJECTS
 from taskgraph.state.cpython.attribute_use import AttributeUse, use_of
 from taskgraph.state.entries import is_our_module
@@ -33,6 +33,7 @@ _SAMPLE = 4096
 _MOST_SAMPLES = 8
 """The most times that one array is sampled. The audit's budget counts only CPU time, so it would miss the disk
 waits."""
+_COMPRESSORS = "gzip", "bz2", "lzma", "compression.zstd._zstdfile"
 _FLUSHES = ".flush", ".sync"
 
 
@@ -123,13 +124,13 @@ def _sample_of(array: Any) -> NDArray[np.uint8]:
 
 
 class FilesOfTask:
-    """Watches the files that a task holds open for writing, and its arrays on disk, during some epochs."""
+    """Watches the compressed files that a task holds open for writing, and its arrays on disk, during some epochs."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica, self._watch = replica, cast("AttributeWatch | None", None)
         self._arrays = DiskArrays(lambda name: self._held(name, is_on_disk))
         self._names = [name for name in attributes_of_task(replica.task) if self._held(name, is_on_disk)]
-        outputs = ((name, self._held(name, is_output)) for name in attributes_of_task(replica.task))
+        outputs = ((name, self._held(name, _has_own_buffer)) for name in attributes_of_task(replica.task))
         self._outputs = {name + path: (one, one.tell()) for name, found in outputs for path, one in found.items()}
 
     def _held(self, name: str, is_wanted: Callable[[Any], bool]) -> dict[str, Any]:
@@ -168,7 +169,7 @@ class FilesOfTask:
         found = self._arrays.findings(self._replica.id)
         for path in [path for path, (file, at) in self._outputs.items() if not file.closed and file.tell() != at]:
             del self._outputs[path]
-            why = "an open file that the task writes to, and a failure would not roll it back"
+            why = "a compressed file that stays open while the task writes to it, so a failure would damage it"
             found.append((path, Gap(f"self.{path} of task {self._replica.id}", why, _WRITE_LATER)))
         return found
 
@@ -179,4 +180,15 @@ class FilesOfTask:
             self._watch = None
 
 
-_WRITE_LATER = "Open it within a function that you pass to ctx.on_commit. If it is only a log, pass it to tg.scratch"
+def _has_own_buffer(value: object) -> bool:
+    """Return whether a file that is open for writing holds data that flushing it does not make readable."""
+    binary = value.buffer if isinstance(value, io.TextIOWrapper) else value
+    return (
+        isinstance(binary, io.BufferedIOBase)
+        and type(binary).__module__ in _COMPRESSORS
+        and not binary.closed
+        and binary.writable()
+    )
+
+
+_WRITE_LATER = "Open it with mode 'a' and close it in each epoch. If it is only a log, pass it to tg.scratch"

@@ -16,8 +16,8 @@ from pathlib import Path
 from taskgraph.core.system.listing import matching, unless_gone_or_foreign
 from taskgraph.loops.outputs import reasons
 from taskgraph.loops.outputs.consistency import main_file
-from taskgraph.loops.outputs.locks import is_locked
 from taskgraph.loops.outputs.logs import ChangeLogs
+from taskgraph.state.outputs.locks import is_locked
 
 ENDED = "ended"
 """The directory in which ended jobs leave the lists of their shared files, in place of their deleted journals."""

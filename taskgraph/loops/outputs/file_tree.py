@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from taskgraph.core.system.files import link_or_copy
-from taskgraph.loops.outputs.locks import opened
+from taskgraph.state.outputs.locks import opened
 
 MOST_FILES = 10_000
 

@@ -36,7 +36,7 @@ from taskgraph.core.system.origin import own_work
 from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.errors import UsageError
 from taskgraph.launch.preload import LIBRARY
-from taskgraph.loops.outputs import locks, reasons, unseen, way_back
+from taskgraph.loops.outputs import reasons, unseen, way_back
 from taskgraph.loops.outputs.compaction import condensed
 from taskgraph.loops.outputs.held_files import HeldFiles, Positions
 from taskgraph.loops.outputs.journal import Destination, FileJournal
@@ -46,7 +46,6 @@ from taskgraph.loops.outputs.ownership import Ownership
 from taskgraph.loops.outputs.recorder import FileRecorder
 from taskgraph.loops.outputs.records import (
     COMMIT,
-    HOME,
     LOOP,
     START,
     Change,
@@ -56,7 +55,6 @@ from taskgraph.loops.outputs.records import (
     is_within,
 )
 from taskgraph.loops.outputs.relocation import Relocation
-from taskgraph.loops.outputs.reopening import connect_restored
 from taskgraph.loops.outputs.report import FileReport, describe_salvage, listed, shown
 from taskgraph.loops.outputs.start import ProgramStart
 from taskgraph.loops.outputs.syncing import Syncer
@@ -66,6 +64,9 @@ from taskgraph.loops.outputs.written_files import Contents
 from taskgraph.notices import say
 from taskgraph.state.edits import Start
 from taskgraph.state.gaps import Gap, note_gap
+from taskgraph.state.outputs import locks
+from taskgraph.state.outputs.scope import HOME
+from taskgraph.state.reopened import connect_restored
 from taskgraph.state.snapshot import LoopState
 
 Meet = Callable[[str, int], int]

@@ -15,9 +15,9 @@ from taskgraph.core.system.listing import matching
 from taskgraph.loops.outputs.journal import FileJournal
 from taskgraph.loops.outputs.logs import ChangeLogs
 from taskgraph.loops.outputs.places import NO_CHECKPOINT_PREFIX, starts_of_supervisor
-from taskgraph.loops.outputs.records import HOME
 from taskgraph.loops.outputs.report import describe_salvage, describe_undo
 from taskgraph.notices import say
+from taskgraph.state.outputs.scope import HOME
 
 
 def undo_setup_code(supervisor_id: str) -> None:

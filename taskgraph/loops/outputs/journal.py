@@ -38,7 +38,6 @@ from taskgraph.loops.outputs.previous_run import PreviousRun
 from taskgraph.loops.outputs.put_back import TakenFiles
 from taskgraph.loops.outputs.records import (
     FACTS,
-    HOME,
     LOOP,
     MAKES,
     START,
@@ -50,8 +49,9 @@ from taskgraph.loops.outputs.records import (
     encode,
 )
 from taskgraph.loops.outputs.salvage import Salvage
-from taskgraph.loops.outputs.stash import Stash
 from taskgraph.loops.outputs.undo import StepRefused, Undoer
+from taskgraph.state.outputs.scope import HOME
+from taskgraph.state.outputs.stash import Stash
 
 NO_ROOM = errno.ENOSPC, errno.EDQUOT
 _TAKES_OVER = (*MAKES, "rewrite", "mkdir", "removed", "rmdir", "renamed", "moved")

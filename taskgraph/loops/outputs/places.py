@@ -26,10 +26,11 @@ from taskgraph.core.system.host_answers import once_on_host
 from taskgraph.core.system.listing import matching
 from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.loops.outputs.claims import ENDED, stale_shared_file_lists
-from taskgraph.loops.outputs.locks import is_locked
 from taskgraph.loops.outputs.logs import ChangeLogs
-from taskgraph.loops.outputs.records import HOME, WITH_COPY
+from taskgraph.loops.outputs.records import WITH_COPY
 from taskgraph.state.outlook import is_worker
+from taskgraph.state.outputs.locks import is_locked
+from taskgraph.state.outputs.scope import HOME, remove_if_empty
 
 ABANDONED_S = 7 * 86400
 """A job without checkpoints counts as failed once its journal has not changed for this many seconds."""
@@ -286,14 +287,6 @@ class JournalPlaces:
             with suppress(OSError):
                 directory.rmdir()
         remove_if_empty(home)
-
-
-def remove_if_empty(home: Path) -> None:
-    """Remove the directory of all journals if nothing but its ``.gitignore`` is left."""
-    with suppress(OSError):
-        if os.listdir(home) == [".gitignore"]:
-            (home / ".gitignore").unlink()
-        home.rmdir()
 
 
 def starts_of_supervisor(directory: Path, supervisor_id: str) -> list[Path]:

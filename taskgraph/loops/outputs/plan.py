@@ -3,8 +3,8 @@
 A rollback must not destroy the data of others, nor leave files in a state that never existed. The plan therefore
 follows five rules:
 
-1. Content is removed only from a file that the job owns or that ``outputs=`` names, and only if there is no sign of
-another writer. Giving a file its old name back removes no content, so that is done for any file.
+1. Content is removed only from a file that the job owns, has only appended to, or names in ``outputs=``, and only if
+there is no sign of another writer. Giving a file its old name back removes no content, so that is done for any file.
 2. `repeated.py` decides which changes of the repeated setup code are undone. Anything else that this code destroyed is
 saved by `salvage.py`.
 3. Some changes have to stay: those of another writer, those of an `on_commit` callback, and those whose old content was
@@ -154,6 +154,8 @@ def plan_undo(
     refusal
         Why `steps` cannot be undone at all, if so. What the setup code has destroyed is restored even then.
     """
+    appended, is_named = _only_appended(before, steps), now.is_named
+    now = now._replace(is_named=lambda path: path in appended or is_named(path))
     cached = {one.path: reasons.CACHE for one in steps if one.kind == "cached"}
     history = _History(before, steps, starts, now, is_whole=refusal not in (reasons.DAMAGED, reasons.UNRECORDED))
     paths = {path for one, _ in history.judged if one.kind != "boundary" for path in one.paths}
@@ -183,6 +185,14 @@ def plan_undo(
     plan.of_threads, plan.refusal = _of_threads(history.steps, plan.steps), refusal
     plan.facts = _facts(before, history, paths, walk.blocked, now)
     return plan
+
+
+def _only_appended(before: Ownership, steps: Sequence[Change]) -> set[str]:
+    """Return the files that are older than the job, and to which its ranks have done nothing but append."""
+    older = {one.path for one in steps if one.kind in ("open", "size")}
+    others = (one for one in steps if one.phase == CHILD or one.kind not in ("open", "size", "wrote", "blind", "left"))
+    older -= {path for one in others for path in one.paths}
+    return {path for path in older if not ((found := before.of(path)).is_ours or found.is_shared or found.is_of_child)}
 
 
 class _History:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from taskgraph.core.system.files import link_or_copy
 from taskgraph.loops.outputs.records import Change
-from taskgraph.loops.outputs.stash import Stash, copy_bytes
+from taskgraph.state.outputs.stash import Stash, copy_bytes
 
 
 class PreviousRun:

@@ -56,9 +56,6 @@ from collections.abc import Iterable
 from typing import NamedTuple
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
-HOME = ".taskgraph-outputs"
-"""The name of the directory, inside the working directory, that contains all journals."""
-
 START, LOOP, CHILD, COMMIT = "s", "l", "k", "c"
 """The phases, which say what made a change.
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from taskgraph.loops.outputs.records import Change
-from taskgraph.loops.outputs.stash import Stash, copy_bytes
+from taskgraph.state.outputs.stash import Stash, copy_bytes
 
 
 class Salvage:

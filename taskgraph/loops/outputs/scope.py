@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
-from taskgraph.loops.outputs.records import HOME, is_within
+from taskgraph.loops.outputs.records import is_within
+from taskgraph.state.outputs.scope import HOME, SYSTEM, caches
 
 _NEVER, _CACHE, _OF_RANKS, _OF_ALL, _NAMED, _HIDDEN = "-", "?", "+", "*", "!", "."
 """The prefix characters of the rules.
@@ -25,9 +26,6 @@ _NEVER, _CACHE, _OF_RANKS, _OF_ALL, _NAMED, _HIDDEN = "-", "?", "+", "*", "!", "
   that of the home directory, followed by ``/.``.
 """
 
-_SYSTEM = "/dev", "/proc", "/sys", "/run", "/etc", "/usr", "/var", "/tmp"
-_DOWNLOADS = "HF_HOME", "TORCH_HOME", "KERAS_HOME", "SCIKIT_LEARN_DATA", "NLTK_DATA", "TFDS_DATA_DIR"
-_DOWNLOADS_AT_HOME = "scikit_learn_data", "nltk_data", "tensorflow_datasets"
 _MOST_CACHES = 100
 
 
@@ -45,28 +43,19 @@ def scope(root: str, named: Sequence[str], own: Sequence[str], *, follows_all: b
     follows_all
         Whether every change is to be undone, including those of child processes and those to older files.
     """
-    never = [*_SYSTEM, sys.prefix, sys.base_prefix, *filter(None, [os.environ.get("TMPDIR")]), *own]
+    never = [*SYSTEM, sys.prefix, sys.base_prefix, *filter(None, [os.environ.get("TMPDIR")]), *own]
     usual = _OF_ALL if follows_all else _OF_RANKS
-    caches = [path for path in map(os.path.realpath, _caches(os.environ)) if not is_within(root, path)]
+    shared = [path for path in map(os.path.realpath, caches(os.environ)) if not is_within(root, path)]
     rules = {"/": usual} | dict.fromkeys(map(os.path.realpath, never), _NEVER) | {root: usual}
     if (home := os.environ.get("HOME")) and _prefix_of(os.path.realpath(home), rules) != _NEVER:
         hidden = os.path.join(os.path.realpath(home), ".")
         rules[hidden] = _HIDDEN
         if root.startswith(hidden):  # a hidden directory in which the job runs is no cache
             rules.setdefault(hidden + root.removeprefix(hidden).partition("/")[0], usual)
-    followed = (path for path in caches[:_MOST_CACHES] if _prefix_of(path, rules) != _NEVER)
+    followed = (path for path in shared[:_MOST_CACHES] if _prefix_of(path, rules) != _NEVER)
     rules |= dict.fromkeys(followed, _CACHE) | dict.fromkeys(named, _NAMED) | {os.path.join(root, HOME): _NEVER}
     return b"".join(os.fsencode(f"{rules[path]}{path}\0") for path in sorted(rules, key=len, reverse=True)) + b"\0"
 
 
 def _prefix_of(path: str, rules: Mapping[str, str]) -> str:
     return rules[max((one for one in rules if one == "/" or is_within(path, one)), key=len)]
-
-
-def _caches(environ: Mapping[str, str]) -> Iterator[str]:
-    """Yield the directories in which libraries cache data that all jobs of a user share."""
-    for name, value in environ.items():
-        if (name in _DOWNLOADS or "CACHE" in name) and os.path.isabs(value) and value != "/":
-            yield value
-    if home := environ.get("HOME"):
-        yield from (os.path.join(home, name) for name in _DOWNLOADS_AT_HOME)

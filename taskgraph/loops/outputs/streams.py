@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from taskgraph.loops.outputs.locks import is_own, opened
+from taskgraph.state.outputs.locks import is_own, opened
 
 _GFORTRAN = re.compile(r"/libgfortran[^/]*\.so\.5")  # of GCC 8 and later
 _UNITS = (*range(-1010, -9), *range(1000))

@@ -13,8 +13,8 @@ from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
-from taskgraph.loops.outputs.locks import opened
 from taskgraph.loops.outputs.own_logs import OwnLogs
+from taskgraph.state.outputs.locks import opened
 
 LIMIT_S = 15.0
 """How many seconds a checkpoint waits for the sync."""

@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 from taskgraph.loops.outputs import consistency, reasons
-from taskgraph.loops.outputs.locks import opened
 from taskgraph.loops.outputs.records import START, Change
 from taskgraph.loops.outputs.salvage import Salvage
-from taskgraph.loops.outputs.stash import CHUNK, Stash, copy_bytes
+from taskgraph.state.outputs.locks import opened
+from taskgraph.state.outputs.stash import CHUNK, Stash, copy_bytes
 
 _FINGERPRINT = 256
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from taskgraph.core.system.file_clock import latest
-from taskgraph.loops.outputs.locks import opened
+from taskgraph.state.outputs.locks import opened
 
 MOST_ENTRIES = 20_000
 """The search stops after this many directory entries, because the working directory may hold a large data set."""

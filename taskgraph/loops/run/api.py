@@ -18,7 +18,7 @@ from taskgraph.config import Config, ProgramKind, from_environment
 from taskgraph.core.base_job import BaseJob
 from taskgraph.core.checkpoints.inputs import ARGUMENTS
 from taskgraph.core.checkpoints.loading import tasks_of_checkpoint
-from taskgraph.core.definition import Conclude, JobDefinition, UserCode
+from taskgraph.core.definition import Conclude, JobDefinition, OutputEvents, RankOutputs, UserCode
 from taskgraph.core.engine.site import conclude, together
 from taskgraph.core.protocol.checkpoints import Manifest
 from taskgraph.core.protocol.pulse import JobPosition
@@ -51,6 +51,7 @@ from taskgraph.loops.run.watched import WatchedTasks
 from taskgraph.state import holdings, patches, random_state, seeds
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.cpython.trials import require_loops
+from taskgraph.state.outputs.job_outputs import outputs_of
 from taskgraph.state.patches import When
 from taskgraph.state.walk import Unkeepable
 
@@ -116,6 +117,12 @@ class _RunDefinition(LoopDefinition):
     def compare(self, manifest: Manifest, summaries: Mapping[TaskId, Summary], conclude: Conclude) -> None:
         if self._job.provenance is not None:
             self._job.provenance.compare(summaries, conclude)
+
+    def outputs(self, run: str, events: OutputEvents, *, is_over: bool) -> RankOutputs | None:
+        return outputs_of(self.config, run, events, is_over=is_over)
+
+    def is_replaying(self, task: TaskId) -> bool:
+        return self._job.made[task].is_replaying
 
     def while_running(self) -> AbstractContextManager[None]:
         return hidden_from_children(keeps_environ=True)

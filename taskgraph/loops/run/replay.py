@@ -31,6 +31,7 @@ from taskgraph.loops.run.steps import TaskSteps
 from taskgraph.loops.run.trail import MOST_BYTES, Trail
 from taskgraph.loops.run.transcript import Transcript
 from taskgraph.state import random_state
+from taskgraph.state.outputs.program import PROGRAM
 from taskgraph.state.packed import Packed
 from taskgraph.state.pickling import loads
 
@@ -248,6 +249,7 @@ class Replay:
             changes = steps.restore(mark, self.edit if self.is_from_file else None)
         except UsageError as error:
             raise UsageError(f"{error}{_CHANGED if self.is_from_file else ''}") from None
+        PROGRAM.connect_restored()
         if self._task in self.edit.listing:
             self._program.list_changes(self._task, changes)
         random_state.restore(mark.random)

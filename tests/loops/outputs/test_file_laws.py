@@ -16,7 +16,7 @@ import pytest
 
 from taskgraph.launch.preload import LIBRARY
 from taskgraph.loops.outputs import reasons
-from taskgraph.loops.outputs.records import HOME
+from taskgraph.state.outputs.scope import HOME
 from tests.helpers.scripts import LIMIT_S, run, start, write
 from tests.loops.outputs.test_outputs import APPEND, CLEARS, FRAMES, failed_in_step_5, kept, lines, resumed, tree
 
@@ -354,7 +354,8 @@ def test_a_frame_of_an_earlier_step_that_is_missing_or_shorter_is_named(tmp_path
 def test_a_warning_that_goes_to_the_log_of_the_program_does_not_damage_it(tmp_path):
     (tmp_path / "older").write_text("old\n")
     before = "    import logging\n    logging.basicConfig(filename='log', filemode='w', format='%(message)s')"
-    script = failed_in_step_5(tmp_path, "        logging.warning(step), append('older', step)", before, **PRELOADED)
+    body = "        logging.warning(step)\n        with open('older', 'r+') as file: file.write(str(step))"
+    script = failed_in_step_5(tmp_path, body, before, **PRELOADED)
     resumed(script, **PRELOADED)
     *first, warning = (logged := (tmp_path / "log").read_text().splitlines())[:6]
     assert [*first, *logged[6:]] == [*map(str, range(8))]

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from taskgraph.launch.preload import LIBRARY, preloading
-from taskgraph.loops.outputs.records import HOME
 from taskgraph.loops.outputs.trimming import LONGEST_S, pause_after
+from taskgraph.state.outputs.scope import HOME
 from tests.helpers.scripts import LIMIT_S, run, start, write
 
 pytestmark = pytest.mark.skipif(not LIBRARY.exists(), reason="libjournal.so is not built")
@@ -109,13 +109,11 @@ def test_only_files_go_back_that_the_job_has_made_and_its_loops_have_changed(tmp
     once, twice = lines(*range(8)), lines(*range(6), *range(5, 8))
     assert {name: content.decode() for name, content in tree(work).items()} == {
         **dict.fromkeys(("made.csv", "emptied.csv", "of_child_named.txt", "calls.txt"), once),
-        **dict.fromkeys(("sweep.csv", "held.csv"), f"old\n{twice}"),
         **dict.fromkeys((".cache/hits", "of_child.txt"), twice),
-        "named.csv": f"old\n{once}",
+        **dict.fromkeys(("sweep.csv", "held.csv", "named.csv"), f"old\n{once}"),
         "starts.txt": "start\nstart\n",
     }
     assert (tmp_path / "elsewhere/temporary").read_text() == twice
-    assert "held.csv, sweep.csv (they were there before the job" in done.stderr
     assert "of_child.txt (a child process has changed them" in done.stderr
     assert not (work / HOME).exists()
 

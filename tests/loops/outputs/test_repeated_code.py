@@ -12,7 +12,7 @@ import pytest
 
 from taskgraph.launch.preload import LIBRARY
 from taskgraph.loops.outputs import reasons
-from taskgraph.loops.outputs.records import HOME
+from taskgraph.state.outputs.scope import HOME
 from tests.helpers.scripts import WITHOUT_SEGMENTS, run, write
 from tests.loops.outputs.test_file_laws import PRELOADED, is_named
 from tests.loops.outputs.test_outputs import APPEND, CLEARS, FRAMES, failed_in_step_5, kept, lines, resumed, tree

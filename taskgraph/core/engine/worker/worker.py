@@ -8,6 +8,7 @@ message is handled.
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -31,6 +32,7 @@ from taskgraph.core.engine.worker.delays import Delays
 from taskgraph.core.engine.worker.disk_snapshots import DiskSnapshots
 from taskgraph.core.engine.worker.epochs import Epochs
 from taskgraph.core.engine.worker.job_warnings import JobWarnings
+from taskgraph.core.engine.worker.output_files import MakeOutputs, WorkerFiles
 from taskgraph.core.engine.worker.rank_messenger import RankMessenger
 from taskgraph.core.engine.worker.results import ResultExchange
 from taskgraph.core.engine.worker.task_errors import TaskErrors
@@ -98,6 +100,8 @@ class Worker:
         Opens the transport; None in a job of one rank.
     live_writer
         Writes snapshots to disk; None if the job has no checkpoints, or only one process.
+    outputs
+        Makes what rolls the files of the tasks back; None if the job can never be restored.
     """
 
     def __init__(
@@ -111,6 +115,7 @@ class Worker:
         control: Control,
         handed_over: dict[TaskId, HandedOver] | None = None,
         live_writer: LiveWriter | None = None,
+        outputs: MakeOutputs | None = None,
     ) -> None:
         config = definition.config
         self._rank = rank
@@ -174,6 +179,8 @@ class Worker:
             )
         self._census = census.Census(config, rank, self._transport, control, room, has_store=self._disk is not None)
         self._inbox = Inbox(self._execute)
+        self._files = WorkerFiles(definition, rank, self._replicas, self._runner, self._inbox, self._transport, outputs)
+        self._made_here: list[tuple[TaskId, int]] = []
         copying = self._copying = Copying(
             self._member, self._replicas, snapshots, self._transport, self._messenger, self._inbox
         )
@@ -238,6 +245,8 @@ class Worker:
             raise
         finally:
             self.log.abandon()
+            if self._files.outputs is not None:
+                self._files.outputs.close()
             if self._replicas.recorder is not None:
                 self._replicas.recorder.flush()
 
@@ -306,6 +315,8 @@ class Worker:
         """Give the results of a finished graph to its driver. The main rank also completes the log file."""
         if is_main:
             self.log.finish()
+            if self._files.outputs is not None:
+                self._files.outputs.finish()
         if (tasks := self._definition.user_tasks) is None:
             return
         if refusal := self._results.refusal:
@@ -332,7 +343,9 @@ class Worker:
     def rehearse(self, boundary: Epoch) -> None:
         """Rebuild each task from its protected state, between two epochs. This works only in a job of one rank."""
         self._runner.close()
+        self._files.adopt(self._decision)
         self._replicas.rehearse(boundary, self._snapshots)
+        self._files.restore(boundary, dict.fromkeys((replica.id for replica in self.primaries), boundary))
         if self._delays is not None:
             self._delays.adopt(self._epochs.composing.way)
             self._delays.restored()
@@ -380,6 +393,11 @@ class Worker:
     def log(self) -> RankLog:
         """What the tasks of this rank have logged."""
         return self._replicas.log
+
+    def sync_outputs(self) -> None:
+        """Write the files that the tasks append to to the disk, before a checkpoint."""
+        if self._files.outputs is not None:
+            self._files.outputs.sync()
 
     @property
     def why_unprotected(self) -> tuple[str, ...]:
@@ -431,7 +449,10 @@ class Worker:
             self._delays.adopt(way)
         self._results.adopt(decision)
         self._copying.adopt()
-        self._census.adopt(decision, self.callbacks.calls)
+        # A thread that a call has started outlives the failure, and must not meet the call's repeat.
+        self._made_here = [(task, called.calls) for task, called in self.callbacks.by_task(math.inf).items()]
+        self._census.adopt(decision, dict(self._made_here))
+        self._files.adopt(decision)
         self._awaits_results = False
 
         # Results of `exit` outlive a recovery, and the new neighbors in the tree may not have them.
@@ -517,8 +538,10 @@ class Worker:
             self._copying.describe_tasks(self._decision)
 
         # A snapshot contains the calls of `on_commit` that were pending when it was taken. Some have been made since.
-        for task, calls_done in (*self._decision.calls_done, *self._census.calls_done):
+        for task, calls_done in (*self._decision.calls_done, *self._census.calls_done, *self._made_here):
             self._replicas.forget_calls(task, calls_done)
+        called = {one.id: committed_called.get(one.id, self._decision.committed_called) for one in self.primaries}
+        self._files.restore(action.boundary, called)
         if self._delays is not None:
             self._delays.restored()
         self._epochs.restored(time.monotonic() - began, disk, self._census.level.slots)
@@ -578,6 +601,8 @@ class Worker:
         self._errors.rollbacks.before_exit()
         self._control.finishing()
         self._replicas.shutdowns.decided = self._member.exit_status
+        if self._files.outputs is not None:
+            self._files.outputs.leave_to_exit()
         if self._definition.before_exit is not None:
             self._definition.before_exit(self.primaries, self._member.exit_status)
         if trace.hook is not None:
@@ -630,6 +655,9 @@ class Worker:
         if kind in census.TOPICS:
             self._census.receive(source, kind, data)
             return
+        if kind is Topic.GATHERED:
+            self._files.receive(source, data)
+            return
         if kind is Topic.COPY_AHEAD:
             self._copying.expect(source, data)
             return
@@ -653,7 +681,8 @@ class Worker:
             return
         if kind is Topic.FENCED:
             self._control.fenced(source)
-        if kind is Topic.LEAVE and self._census.is_waiting:  # a rank that has lost etcd would wait forever
+        if kind is Topic.LEAVE and (self._census.is_waiting or self._files.is_waiting):
+            # A rank that has lost etcd would wait forever.
             self._execute(self._member.receive(source, kind, data))
         self._inbox.handle(self._member.receive, source, kind, data)
 

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import ctypes
 import os
-from functools import lru_cache
-from pathlib import Path
 
-from taskgraph.core.system.origin import own_work
+from taskgraph.core.system.file_systems import is_local
 
 
 def made_at(path: bytes) -> int:
@@ -33,7 +31,7 @@ def made_here_at(path: bytes) -> int | None:
     OSError
         There is no such file.
     """
-    return _birth_of(path) if _has_own_clock(_LSTAT(path).st_dev) else None
+    return _birth_of(path) if is_local(_LSTAT(path).st_dev) else None
 
 
 def _birth_of(path: bytes) -> int | None:
@@ -43,17 +41,6 @@ def _birth_of(path: bytes) -> int | None:
         return None
     return found[10] * 10**9 + (found[11] & 0xFFFFFFFF)
 
-
-@lru_cache(1000)
-def _has_own_clock(device: int) -> bool:
-    """Return whether the file system with this `st_dev` is local. A file server stamps files with its own clock."""
-    number = f"{os.major(device)}:{os.minor(device)}"
-    with own_work():
-        mounts = [line.split() for line in Path("/proc/self/mountinfo").read_text(encoding="utf-8").splitlines()]
-    return any(fields[2] == number and fields[fields.index("-") + 1] in _LOCAL for fields in mounts)
-
-
-_LOCAL = frozenset({"ext2", "ext3", "ext4", "xfs", "btrfs", "f2fs", "zfs", "tmpfs", "overlay"})
 
 _LSTAT = os.lstat  # the original, since `os.lstat` is patched during a job
 _STATX = getattr(ctypes.CDLL(None), "statx", None)

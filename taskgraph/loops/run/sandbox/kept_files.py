@@ -39,6 +39,7 @@ from taskgraph.loops.run.sandbox.undone_files import note_time
 from taskgraph.state import patches
 from taskgraph.state.files import path_of
 from taskgraph.state.patches import When
+from taskgraph.state.reopened import STAND_IN
 
 _OPEN, _RMTREE = io.open, shutil.rmtree
 _OPEN_DESCRIPTOR, _TRUNCATE, _SYMLINK, _LINK = os.open, os.truncate, os.symlink, os.link
@@ -138,14 +139,14 @@ def _open(
             return _OPEN(file, "r+b")
         if not set("b+").intersection(mode):
             return io.TextIOWrapper(io.BufferedWriter(_LateFile(file, "a")), encoding, errors, newline)
-        file, mode = memory_file("kept"), mode.replace("x", "w")
+        file, mode = memory_file(STAND_IN), mode.replace("x", "w")
     since = _kept_since() if isinstance(mode, str) else None
     if since is not None and "r" in mode and "+" not in mode and (data := earlier_content(file)) is not None:
         file = memory_file("earlier")
         os.write(file, data)
         os.lseek(file, 0, os.SEEK_SET)
     elif since and set("wax").intersection(mode) and has_removed(file):
-        file, mode = memory_file("kept"), mode.replace("x", "w")
+        file, mode = memory_file(STAND_IN), mode.replace("x", "w")
     return _OPEN(file, mode, buffering, encoding, errors, newline, *arguments, **keywords)
 
 
@@ -167,10 +168,10 @@ def _connect(*arguments: Any, **keywords: Any) -> Any:
 
 def _open_descriptor(path: Any, flags: int, *arguments: Any, **keywords: Any) -> int:
     if flags & os.O_CREAT and _kept_since() and has_removed(path):
-        return memory_file("kept")
+        return memory_file(STAND_IN)
     if flags & (os.O_WRONLY | os.O_TRUNC | os.O_EXCL) and is_kept(path):
         if flags & os.O_WRONLY:
-            return memory_file("kept")
+            return memory_file(STAND_IN)
         flags &= ~(os.O_TRUNC | os.O_EXCL)
     return _OPEN_DESCRIPTOR(path, flags, *arguments, **keywords)
 

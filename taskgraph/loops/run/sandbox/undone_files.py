@@ -68,10 +68,7 @@ _made_again: set[str] = set()
 """The files and directories that this process has created again or overwritten, and that are no longer hidden."""
 
 _changed_twice: set[str] = set()
-"""The files that repeated steps have appended to again, and the directories that we have already warned about."""
-
-_written_twice: set[str] = set()
-"""The files that repeated steps have updated in place a second time. Unlike appending, this leaves them readable."""
+"""The directories that we have already warned about."""
 
 _opened_at: dict[str, int] = {}
 """When this process last opened each file for writing, in nanoseconds. This is finer than a timestamp may be."""
@@ -90,7 +87,7 @@ def hide_files(thread: int, since: int, until: int) -> None:
 def refuse_files(thread: int) -> None:
     """Raise `UsageError` from now on if `thread` reads a file that the undone steps modified.
 
-    If the thread modifies such a file, only print a warning. `hide_files` must have been called for the thread.
+    `hide_files` must have been called for the thread.
     """
     _undone[thread] = _undone[thread]._replace(refuses=True)
 
@@ -105,7 +102,7 @@ def allow_files(thread: int | None = None) -> None:
     if thread is not None:
         _undone.pop(thread, None)  # thread ids are reused
         return
-    for one in (_undone, _earlier_mtimes, _made_again, _changed_twice, _written_twice, _opened_at, _doubts):
+    for one in (_undone, _earlier_mtimes, _made_again, _changed_twice, _opened_at, _doubts):
         one.clear()
     patches.undo(When.FAILURE)
 
@@ -247,8 +244,7 @@ def look_at(path: Any, *, changes: bool, adds: bool = True) -> None:
     changes
         Whether the file is opened for modification, and not only for reading.
     adds
-        Whether the modification may append. If not, it overwrites the same bytes as in the first run, so the program
-        may still read the file afterwards.
+        Whether the modification may append, and so creates a missing file.
 
     Raises
     ------
@@ -268,9 +264,9 @@ def look_at(path: Any, *, changes: bool, adds: bool = True) -> None:
         times = _STAT(place).st_mtime_ns, _earlier_mtimes.get(place, 0)
     except OSError:
         return
-    if not undone.refuses or not (place in _changed_twice or any(map(undone.may_have, times))):
+    if changes or not undone.refuses or not any(map(undone.may_have, times)):  # changes are rolled back or refused
         return
-    if not (place in _changed_twice or any(map(undone.has, (*times, _opened_at.get(place, 0))))):
+    if not any(map(undone.has, (*times, _opened_at.get(place, 0)))):
         _doubt(
             "%s may contain the work of steps that a failure has undone, and that are now repeated. Its file system "
             "keeps times in whole seconds, which is too coarse to tell. If those steps wrote such a file, the result "
@@ -278,18 +274,10 @@ def look_at(path: Any, *, changes: bool, adds: bool = True) -> None:
             place,
         )
         return
-    if not changes:
-        raise UsageError(
-            f"{place} contains the work of steps that a failure has undone, and that are now repeated: keep what the "
-            "loop changes in variables, not in files"
-        )
-    if place not in (_changed_twice if adds else _written_twice):
-        (_changed_twice if adds else _written_twice).add(place)
-        log.warning(
-            "%s was changed by steps that a failure has undone. They are repeated, and will change it a second time: "
-            "write it with comm.open, or in a function that you pass to comm.on_commit",
-            place,
-        )
+    raise UsageError(
+        f"{place} contains the work of steps that a failure has undone, and that are now repeated: keep what the "
+        "loop changes in variables, not in files"
+    )
 
 
 file_events.listeners.append(_on_audit_event)

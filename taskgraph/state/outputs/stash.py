@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from taskgraph.loops.outputs.locks import opened
+from taskgraph.state.outputs.locks import opened
 
 CHUNK = 1 << 22
 _OUTSIDE = "_outside"

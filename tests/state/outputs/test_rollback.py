@@ -1,0 +1,291 @@
+"""A job that ends with status 0 has the files of a run without failures. Otherwise it names the file."""
+
+import json
+import shutil
+import sqlite3
+import time
+from contextlib import closing
+
+import numpy as np
+import pytest
+
+from tests.helpers import scripts
+from tests.kills import plans, series
+
+PROGRAM = """
+import json, sqlite3, threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+def append(row, name="rows"):
+    with open(name, "a") as file:
+        print(row, file=file)
+
+{driver}
+
+class Part(tg.Task):
+    def init(self, framework):
+        self.count = 0
+        {init}
+
+    def set_epoch(self, ctx, epoch):
+        ctx.compose(self.step)
+
+    def step(self, ins, outs):
+        ctx, epoch, task = self.ctx, self.ctx.epoch, self.ctx.task_id
+        self.count += 1
+        {step}
+        time.sleep(0.01)
+        if epoch == 7 and os.path.lexists("crash") and task == ctx.num_tasks - 1:
+            while not list(Path(".").glob("saved/*/5.*/manifest")):
+                time.sleep(0.01)
+            die_once(rank=comm.rank)
+
+job = tg.Job("parts", num_tasks=comm.size, epochs=10, checkpoint="saved", checkpoint_every=5)
+job.set_task_builder(lambda task_id: Part())
+sys.exit(job.start())
+"""
+ROWS = [str(epoch) for epoch in range(10)]
+
+
+def crashed(folder, step, *, init="pass", driver=""):
+    """Return a script whose only process has died in epoch 7, with a checkpoint of epoch 5."""
+    script = scripts.write(folder, PROGRAM.format(step=step, init=init, driver=driver))
+    (folder / "crash").touch()
+    done = scripts.run(script, ranks=None)
+    assert done.status == -9, done
+    return script
+
+
+def resumed(script, status=0, **options):
+    done = scripts.run(script, ranks=None, **options)
+    assert done.status == status, done
+    assert status or ("goes on at epoch 5" in done.stderr and ("NOT PROTECTED" in done.stderr) == bool(options)), done
+    return done.stderr
+
+
+def rows_in(folder):
+    return (folder / "rows").read_text().split()
+
+
+APPENDS = {
+    "epochs": {"step": "append(epoch)"},
+    "calls": {"step": "ctx.on_commit(append, epoch)"},
+    "the driver's file": {"driver": "log = open('rows', 'w')", "step": "print(epoch, file=log, flush=epoch % 2)"},
+    "a descriptor": {
+        "driver": "FLAGS = os.O_WRONLY | os.O_CREAT | os.O_APPEND",
+        "step": "fd = os.open('rows', FLAGS); os.write(fd, b'%d ' % epoch); os.close(fd)",
+    },
+    "a subprocess": {
+        "driver": "import subprocess",
+        "step": "with open('rows', 'a') as file: subprocess.run(['echo', str(epoch)], stdout=file)",
+    },
+    "a future": {"init": "self.pool = ThreadPoolExecutor(1)", "step": "self.pool.submit(append, epoch).result()"},
+    "a removed file": {"driver": "Path('rows').unlink(missing_ok=True)", "step": "append(epoch)"},
+}
+
+
+@pytest.mark.soak_except(0, 2)
+@pytest.mark.parametrize("way", APPENDS)
+def test_each_row_is_there_once_after_a_crash(tmp_path, way):
+    resumed(crashed(tmp_path, **APPENDS[way]))
+    assert rows_in(tmp_path) == ROWS
+    assert not (tmp_path / ".taskgraph-outputs/undone").exists()
+
+
+def test_a_file_that_the_snapshot_does_not_know_is_cut_too(tmp_path):
+    (tmp_path / "rows").write_text("older\n")
+    resumed(crashed(tmp_path, "epoch > 5 and (append(epoch), append(os.path.exists('new'), 'new'))"))
+    assert rows_in(tmp_path) == ["older", *ROWS[6:]]
+    assert (tmp_path / "new").read_text().split() == ["False", "True", "True", "True"]
+
+
+def test_what_the_driver_appends_again_is_cut_off_and_what_differs_is_kept(tmp_path):
+    resumed(crashed(tmp_path, "append(f'{epoch}:{os.getpid()}')", driver="append('header')"))
+    assert [row.partition(":")[0] for row in rows_in(tmp_path)] == ["header", *ROWS]
+    [kept] = (tmp_path / ".taskgraph-outputs/undone").glob("*/rows@*")
+    assert [row.partition(":")[0] for row in kept.read_text().split()] == [*"567", "header"]
+
+
+def test_a_directory_that_the_driver_removes_gets_its_frames_back(tmp_path):
+    driver = "import shutil; shutil.rmtree('out', ignore_errors=True); os.mkdir('out')"
+    resumed(crashed(tmp_path, "np.save(f'out/{epoch}', epoch)", driver=driver))
+    assert [np.load(tmp_path / f"out/{epoch}.npy") for epoch in range(10)] == list(range(10))
+
+
+def test_a_copied_run_cuts_its_own_files(tmp_path):
+    crashed(tmp_path / "first", "append(epoch)", init="append('header') if not os.path.exists('rows') else None")
+    shutil.copytree(tmp_path / "first", tmp_path / "copy", symlinks=True)
+    resumed(tmp_path / "copy/script.py")
+    assert (rows_in(tmp_path / "copy"), rows_in(tmp_path / "first")) == (["header", *ROWS], ["header", *ROWS[:8]])
+
+
+@pytest.mark.parametrize(
+    ("change", "why"),
+    [
+        (lambda text: f"{text}somebody's\n", "written by several tasks or programs"),
+        (lambda text: text.replace("2", "X"), "not what the job had written"),
+        (lambda text: text[:4], "shorter than what the job had written"),
+    ],
+)
+@pytest.mark.soak_except(0, 1)
+def test_a_file_that_somebody_has_changed_is_named_and_left_alone(tmp_path, change, why):
+    script, rows = crashed(tmp_path, "append(epoch)"), tmp_path / "rows"
+    rows.write_text(changed := change(rows.read_text()))
+    assert f"NOT PROTECTED: rows is {why}" in resumed(script, status=1)
+    assert rows.read_text() == changed
+    resumed(script, strict=0)
+    assert rows.read_text().split() == [*changed.split(), *ROWS[5:]]
+
+
+def test_a_small_file_that_is_loaded_changed_and_saved_is_rolled_back(tmp_path):
+    step = "Path('rows').write_text(json.dumps([*json.loads(Path('rows').read_text()), epoch]))"
+    resumed(crashed(tmp_path, step, init="Path('rows').write_text('[]')"))
+    assert json.loads((tmp_path / "rows").read_text()) == list(range(10))
+
+
+H5 = """import h5py
+if not os.path.exists("a.h5"):
+    with h5py.File("a.h5", "w") as file:
+        file.create_dataset("x", 1, "f8", maxshape=(None,))
+"""
+MAPPED = "os.path.exists('a.npy') or np.save('a.npy', np.zeros(1 << 18))"
+DATABASE = "sqlite3.connect('a.db').execute('CREATE TABLE IF NOT EXISTS t (epoch PRIMARY KEY, n)')"
+UPDATES = {
+    "a large file": (MAPPED, "np.save('a.npy', np.load('a.npy') + 1)", "a.npy is read by repeated work"),
+    "a mapping": (MAPPED, "np.load('a.npy', mmap_mode='r+')[:] += 1", "a.npy is updated from its own content"),
+    "HDF5": (H5, "with h5py.File('a.h5', 'a') as f: f['x'].resize(len(f['x']) + 1, 0)", "a.h5 is extended"),
+    "a database": (
+        DATABASE,
+        "with sqlite3.connect('a.db') as db: db.execute('INSERT INTO t (n) VALUES (1)')",
+        "a.db is a database that is added to",
+    ),
+}
+
+
+@pytest.mark.soak_except(0, 3)
+@pytest.mark.parametrize("kind", UPDATES)
+def test_an_update_that_cannot_be_undone_is_refused_each_time(tmp_path, kind):
+    driver, step, why = UPDATES[kind]
+    if kind == "HDF5":
+        pytest.importorskip("h5py")
+    script = crashed(tmp_path, step, driver=driver)
+    before = {path: path.read_bytes() for path in tmp_path.glob("a.*") if path.suffix != ".h5"}
+    for _ in range(2):
+        assert f"NOT PROTECTED: {why}" in resumed(script, status=1)
+    assert before == {path: path.read_bytes() for path in before}
+
+
+HARMLESS = {
+    "a slice": (MAPPED, "np.load('a.npy', mmap_mode='r+')[epoch] = 1"),
+    "a work buffer": (MAPPED, "a = np.load('a.npy', mmap_mode='r+'); a[:] = 0; a += 1"),
+    "a seek": ("Path('a').touch()", "with open('a', 'r+b') as f: f.seek(8 * epoch); f.write(bytes(8))"),
+    "an input deck": ("", "Path('a').write_bytes(bytes(2 << 20)); append(epoch, 'a'); Path('a').read_bytes()"),
+    "a cache": ("", "np.load(f'{epoch // 2}.npy') if epoch % 2 else np.save(f'{epoch // 2}', np.zeros(1 << 18))"),
+    "a log": ("import logging; logging.basicConfig(filename='a.log')", "logging.warning(epoch)"),
+    "HDF5": (H5, "with h5py.File('a.h5', 'a') as f: f['x'].resize(epoch + 1, 0); f['x'][epoch] = 1"),
+    "keys": (
+        DATABASE,
+        "with sqlite3.connect('a.db') as db: db.execute(f'INSERT OR REPLACE INTO t VALUES ({epoch}, 1)')",
+    ),
+}
+
+
+@pytest.mark.soak_except(0, 3, 7)
+@pytest.mark.parametrize("kind", HARMLESS)
+def test_what_a_repeat_writes_again_raises_no_alarm(tmp_path, kind):
+    if kind == "HDF5":
+        pytest.importorskip("h5py")
+    resumed(crashed(tmp_path, HARMLESS[kind][1], driver=HARMLESS[kind][0]))
+    if kind == "keys":
+        with closing(sqlite3.connect(tmp_path / "a.db")) as database:
+            assert database.execute("SELECT count(*) FROM t").fetchone() == (10,)
+
+
+LATE_EXPORT = """
+def write(name):
+    time.sleep(0.5)
+    Path(name).touch()
+
+def export(name):
+    threading.Thread(target=time.sleep, args=[1000], daemon=True).start()
+    {start}
+
+pool = ThreadPoolExecutor(20)
+"""
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("start", ["threading.Thread(target=write, args=[name]).start()", "pool.submit(write, name)"])
+def test_a_call_is_done_only_when_its_threads_are(tmp_path, start):
+    source = PROGRAM.format(
+        driver=LATE_EXPORT.format(start=start), init="pass", step="ctx.on_commit(export, f'model{task}{epoch}')"
+    )
+    script, env = scripts.write(tmp_path, source), {"TASKGRAPH_FAULTS": "kill rank=1 epoch=8"}
+    done = scripts.run(script, flags=["--no-replace"], env=env, protect_every=1)
+    assert (done.status, "1 failure survived" in done.stderr) == (0, True), done
+    assert len(list(tmp_path.glob("model*"))) == 20
+
+
+def test_all_tasks_may_append_to_one_file(tmp_path):
+    script = scripts.write(tmp_path, PROGRAM.format(driver="", init="pass", step="append(epoch)"))
+    done = scripts.run(script, ranks=3, env={"TASKGRAPH_FAULTS": "kill rank=1 epoch=8 phase=compute.end", "PACED": ""})
+    assert (done.status, "1 failure survived" in done.stderr) == (0, True), done
+    assert sorted(rows_in(tmp_path)) == sorted(ROWS * 3)
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("checkpoint", [', checkpoint="saved"', ""])
+def test_a_second_submission_destroys_no_file(tmp_path, checkpoint):
+    step = "append(epoch)\n        while epoch == 3 and os.path.lexists('hold'): time.sleep(0.01)"
+    source = PROGRAM.format(driver="open('rows', 'w').close()", init="pass", step=step)
+    script = scripts.write(tmp_path, source.replace(', checkpoint="saved"', checkpoint))
+    (tmp_path / "hold").touch()
+    with scripts.start(script, ranks=None) as first:
+        until = time.monotonic() + scripts.LIMIT_S
+        while time.monotonic() < until and not ((tmp_path / "rows").exists() and len(rows_in(tmp_path)) == 4):
+            assert not first.wait(0.02)
+        second = scripts.run(script, ranks=None)
+        (tmp_path / "hold").unlink()
+        assert first.finish(scripts.LIMIT_S).status == 0
+    assert (second.status, "end that run first" in second.stderr) == (1, True), second
+    assert rows_in(tmp_path) == ROWS
+
+
+SEVERAL_JOBS = """
+class Part(tg.Task):
+    def set_epoch(self, ctx, epoch):
+        ctx.compose(self.step)
+
+    def step(self, ins, outs):
+        with open("rows", "a") as file:
+            print(f"{trial}{self.ctx.epoch}", file=file)
+        self.ctx.log(loss=trial)
+        if trial == 2:
+            stop_at(3, self.ctx.epoch)
+            time.sleep(0.05)
+
+for trial in 0, 1, 2:
+    job = tg.Job("trial", num_tasks=1, epochs=10, log="log.csv")
+    job.set_task_builder(lambda task_id: Part())
+    if status := job.start():
+        sys.exit(status)
+"""
+
+
+def test_jobs_that_were_too_short_to_be_saved_append_once_and_keep_their_curves(tmp_path):
+    script = scripts.write(tmp_path, SEVERAL_JOBS)
+    assert scripts.run(script, ranks=None, env={"JOB_STOPS": ""}).status == 75
+    done = scripts.run(script, ranks=None, env={"JOB_STOPS": ""}, resume="auto")
+    assert done.status == 0, done
+    assert rows_in(tmp_path) == [f"{trial}{epoch}" for trial in range(3) for epoch in ROWS]
+    curves = [{row.rpartition(",")[2] for row in path.read_text().split()[1:]} for path in tmp_path.glob("log*.csv")]
+    assert sorted(map(sorted, curves)) == [["0"], ["1"], ["2"]]
+    assert not list(tmp_path.glob(".taskgraph-outputs/[efu]*"))
+
+
+@pytest.mark.soak_except(0, 1, 2, 3)
+@pytest.mark.parametrize("seed", range(1, 20))
+def test_drawn_programs_have_the_files_of_a_plain_run(seed):
+    outcome = series.play(plans.with_files(seed))
+    assert not outcome.problem, f"{outcome}\n{outcome.details}"
