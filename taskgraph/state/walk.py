@@ -321,7 +321,7 @@ def _parts_of(value: Any, kind: Kind, rules: Rules) -> list[tuple[str, object]]:
     if cls is types.FunctionType and origin.is_of_library(
         value
     ):  # follow only the functions in its closure: a library's decorator may wrap a function of the program
-        inner = [(label, getattr(one, "cell_contents", one)) for label, one in kind.parts(value) if one != _EMPTY]
+        inner = [(label, _content_of(one)) for label, one in kind.parts(value)]
         return [(label, one) for label, one in inner if isinstance(one, types.FunctionType)]
     content = rules.attributes(value) if kind is OBJECT else value
     parts: list[tuple[str, object]] = []
@@ -346,7 +346,15 @@ def _parts_of(value: Any, kind: Kind, rules: Rules) -> list[tuple[str, object]]:
 STATE = ".__getstate__()"
 """The path component for the pickled state of an object with ``__setstate__``."""
 
-_EMPTY = types.CellType()
+
+def _content_of(part: object) -> object:
+    """Return what a cell holds, or any other part of a function as it is. Comparing that would fail for an array."""
+    try:
+        return part.cell_contents if isinstance(part, types.CellType) else part
+    except ValueError:  # the cell is empty
+        return None
+
+
 _DATA_MODULES = "builtins", "collections", "itertools", "numpy", "random", "types"
 
 

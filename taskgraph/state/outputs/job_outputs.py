@@ -34,7 +34,7 @@ from taskgraph.state.outputs.locks import opened
 from taskgraph.state.outputs.marks import CALLS, COMMITTED
 from taskgraph.state.outputs.program import PROGRAM
 from taskgraph.state.outputs.rollback import Gather, RestoredTask, Rollback
-from taskgraph.state.outputs.scope import HOME, remove_if_empty
+from taskgraph.state.outputs.scope import HOME
 from taskgraph.state.outputs.stash import Stash
 from taskgraph.state.outputs.streams import OutputStream
 from taskgraph.state.outputs.task_outputs import TaskOutputs
@@ -178,44 +178,49 @@ class JobOutputs:
     def finish(self) -> None:
         """See `RankOutputs`."""
         with own_work():
-            if self._ledgers.exist():
-                self._ledgers.set_finished(True)
-                self._clear_stash()
-                Emptied(self._scope).tidy()
-                remove_abandoned(self._scope.root)
-                if not self._config.given_checkpoint:  # else a later run may extend the job, or return its results
-                    self._later(self._remove_if_finished)
-
-    def _later(self, remove: Callable[[int], None]) -> None:
-        """Remove ledgers at the end of the program if a rerun of it may need them, and else now."""
-        if self._config.has_default_checkpoint or self._config.supervised:
-            PROGRAM.at_end.append(remove)
-        else:
-            remove(0)
-
-    def _remove_if_finished(self, status: int) -> None:
-        if not status:
-            self._clear_stash()  # later jobs may have written the rest again
-            self._ledgers.remove()
-
-    def _clear_stash(self) -> None:
-        self._stash.clear_out()
-        with suppress(OSError):
-            self._stash.directory.parent.rmdir()
+            if not self._ledgers.exist():
+                return
+            self._ledgers.set_finished(True)
+            _clear(self._stash)
+            Emptied(self._scope).tidy()
+            remove_abandoned(self._scope.root)
+            if self._config.given_checkpoint:  # a later run may extend the job, or return its results
+                return
+            remove = partial(_remove_after_success, self._ledgers, self._stash)
+            if self._config.has_default_checkpoint or self._config.supervised:  # a rerun of the program may need them
+                PROGRAM.at_end.append(remove)
+            else:
+                remove(0)
 
     def close(self) -> None:
         """See `RankOutputs`."""
         with suppress(UsageError):
             self.leave_to_exit()
+        self._watch.close()
         PROGRAM.end_job()
         patches.undo(When.OUTPUTS)
         if self._has_files and self._config.supervised is None and not self._config.given_checkpoint:
-            PROGRAM.at_end.append(self._remove_if_unsaved)
+            PROGRAM.at_end.append(partial(_remove_if_unsaved, self._ledgers, self._config))
 
-    def _remove_if_unsaved(self, status: int) -> None:
-        if not saves_work(self._config):
-            self._ledgers.remove()
-            remove_if_empty(Path(self._scope.root, HOME))
+
+# The next functions wait for the end of the program. As methods, they would keep the tasks of each job in memory.
+
+
+def _remove_after_success(ledgers: Ledgers, stash: Stash, status: int) -> None:
+    if not status:
+        _clear(stash)  # later jobs may have written the rest again
+        ledgers.remove()
+
+
+def _remove_if_unsaved(ledgers: Ledgers, config: Config, status: int) -> None:
+    if not saves_work(config):
+        ledgers.remove()
+
+
+def _clear(stash: Stash) -> None:
+    stash.clear_out()
+    with suppress(OSError):
+        stash.directory.parent.rmdir()
 
 
 class _OfTask:

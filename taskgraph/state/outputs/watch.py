@@ -461,6 +461,10 @@ class OutputWatch:
             started.is_done(math.inf)
         return self._has_late_appends
 
+    def close(self) -> None:
+        """Let go of the job, since the driver's file objects may keep this object for long."""
+        self._running, self._on_write = lambda: None, lambda is_in_epoch: None
+
     def forget_reads(self) -> None:
         """Begin a generation."""
         self._read, self._shrunk, self._units, self._of_epochs, self._appended = set(), set(), {}, {}, {}

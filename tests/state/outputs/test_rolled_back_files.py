@@ -289,3 +289,11 @@ def test_jobs_that_were_too_short_to_be_saved_append_once_and_keep_their_curves(
 def test_drawn_programs_have_the_files_of_a_plain_run(seed):
     outcome = series.play(plans.with_files(seed))
     assert not outcome.problem, f"{outcome}\n{outcome.details}"
+
+
+def test_a_finished_job_that_has_written_files_leaves_no_task_in_memory(tmp_path):
+    parts = {"driver": "import gc, weakref; log, tasks = open('log', 'w'), []", "step": "append(1); print(file=log)"}
+    source = PROGRAM.format(init="tasks.append(weakref.ref(self))", **parts).replace(', checkpoint="saved"', "")
+    source = source.replace("sys.exit(job.start())", "job.start(); del job; gc.collect(); print([t() for t in tasks])")
+    done = scripts.run(scripts.write(tmp_path, source), ranks=None)
+    assert (done.status, done.stdout.split()) == (0, ["[None]"]), done
