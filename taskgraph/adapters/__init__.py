@@ -33,7 +33,7 @@ from taskgraph.state.for_adapters import (
 )
 from taskgraph.state.kind import Checked, Kind, Parts, Reduced
 from taskgraph.state.layouts import Adjustment, RankChange, declare_layout
-from taskgraph.state.outputs.updates import before_calls, note_reset, note_update
+from taskgraph.state.outputs.updates import before_calls, note_reset, note_update, note_write
 from taskgraph.state.pickling import CannotCopy
 from taskgraph.state.whole import reduce_by_attributes
 
@@ -71,6 +71,7 @@ __all__ = [
     "note_open",
     "note_reset",
     "note_update",
+    "note_write",
     "own_work",
     "reduce_by_attributes",
     "register_files",

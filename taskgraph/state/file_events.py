@@ -66,15 +66,15 @@ def _dispatch(event: str, arguments: tuple[Any, ...]) -> None:
 def note_open(path: str | bytes | os.PathLike[str], flags: int) -> None:
     """Announce that compiled code is about to open a file, which Python's audit events do not show.
 
-    The file then counts among the inputs or outputs of a stored job, and a graph can tell if its driver or `init`
-    empties a file that ``on_commit`` has written.
+    The file then counts among the inputs or outputs of a stored job, and gets its content back if the driver or `init`
+    empties it again.
 
     Parameters
     ----------
     path
         The file.
     flags
-        How it is opened, as for `os.open`. Only the access mode and ``os.O_TRUNC`` matter.
+        How it is opened, as for `os.open`. Only the access mode, ``os.O_TRUNC`` and ``os.O_EXCL`` matter.
     """
     if not is_own_work():
         _opened(_absolute(path), flags)
@@ -98,6 +98,8 @@ def hear(event: str, arguments: tuple[Any, ...]) -> None:
     elif event in ("os.listdir", "os.scandir"):
         directory = _absolute("." if arguments[0] is None else arguments[0])
         if _caller(directory) is not None:
+            if PROGRAM.watch is not None:
+                PROGRAM.watch.looks_for(directory)
             FILE_USE.lists(directory, _pattern())
 
 

@@ -20,6 +20,7 @@ from taskgraph.adapters import (
     declare,
     imported,
     instances_of,
+    note_write,
     register_files,
 )
 
@@ -109,12 +110,18 @@ def _resizes(dataset: Any, size: Any, axis: int | None = None) -> None:
         arrays.note_resize(_place_of(dataset), dataset.shape if axis is None else dataset.shape[axis], size)
 
 
-_FLAGS = {"r": os.O_RDONLY, "w": os.O_RDWR | os.O_TRUNC}
+def _writes(part: Any, *_: Any, **__: Any) -> None:
+    if _is_on_disk(part):
+        note_write(name := part.file.filename, _File(os.fsencode(name)).flush)
+
+
+_FLAGS = {"r": os.O_RDONLY, "w": os.O_RDWR | os.O_TRUNC, "x": os.O_RDWR | os.O_EXCL, "w-": os.O_RDWR | os.O_EXCL}
 
 announce_files("h5py._hl.files.make_fid", lambda name, mode, *_, **__: [(name, _FLAGS.get(mode, os.O_RDWR))])
 arrays.register_arrays(on_disk=_is_on_disk)
 declare(_is_open_file, handle=True)
 declare("h5py.AttributeManager", handle=True)
 register_files(_open_files)
-arrays.watch_items("h5py.Dataset", _place_of, lambda dataset: not getattr(dataset, "_readonly", False))
+arrays.watch_items("h5py.Dataset", _place_of, lambda dataset: not getattr(dataset, "_readonly", False), _writes)
+before_calls("h5py.Group.create_dataset", _writes)
 before_calls("h5py.Dataset.resize", _resizes)

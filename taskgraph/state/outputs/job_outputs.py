@@ -30,6 +30,7 @@ from taskgraph.state.outputs import streams
 from taskgraph.state.outputs.background import Started, follow_work
 from taskgraph.state.outputs.emptied import Emptied
 from taskgraph.state.outputs.ledger import Ledgers, remove_abandoned
+from taskgraph.state.outputs.leftovers import Leftovers
 from taskgraph.state.outputs.locks import opened
 from taskgraph.state.outputs.marks import CALLS, COMMITTED
 from taskgraph.state.outputs.program import PROGRAM
@@ -127,7 +128,9 @@ class JobOutputs:
     def _roll_back(
         self, tasks: Sequence[RestoredTask], gather: Gather, grown: Mapping[str, int], *, is_new: bool, is_rerun: bool
     ) -> None:
-        rollback = Rollback(tasks, gather, self._scope, self._stash, grown, verifies=self._is_first, is_rerun=is_rerun)
+        rollback = Rollback(
+            tasks, gather, self._scope, self._stash, grown, PROGRAM.held(), verifies=self._is_first, is_rerun=is_rerun
+        )
         if self._is_over:  # later jobs and the driver may have gone on with its files
             rollback.put_back(also_kept=True)
             gather(None)
@@ -140,6 +143,7 @@ class JobOutputs:
             self._reporter.report(gap)
         rollback.carry_out()
         self._watch.undone, self._watch.resized = ({}, {}) if is_afresh else (rollback.undone, rollback.resized())
+        self._watch.leftovers = None if is_afresh else Leftovers(self._stash, rollback.leftovers)
         for _, raw, stream in self._watch.handles():
             if stream.path in rollback.paths and not stream.has_sought:
                 _follow(raw.fileno(), stream)

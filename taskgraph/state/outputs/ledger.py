@@ -124,8 +124,15 @@ class Ledgers:
 
     def names(self, *, only_kept: bool = False) -> set[str]:
         """Return the names of the files that any task has written, or only of those that a restore brings back."""
-        tasks = (int(path.name) for path in matching(self.directory, "*") if path.name.isdecimal())
-        return {name for task in tasks for name, one in self.read(task).items() if one.is_kept or not only_kept}
+        return {name for name, one in self._records() if one.is_kept or not only_kept}
+
+    def has_grown(self, name: str) -> bool:
+        """Return whether a task has made an array in a file grow."""
+        return any(other == name and one.resized[0] >= 0 for other, one in self._records())
+
+    def _records(self) -> Iterator[tuple[str, FileRecord]]:
+        for path in matching(self.directory, "*"):
+            yield from self.read(int(path.name)).items() if path.name.isdecimal() else ()
 
     def remove(self) -> None:
         """Remove them."""

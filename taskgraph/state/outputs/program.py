@@ -52,6 +52,7 @@ class ProgramOutputs:
         self._kept: set[str] = set()
         self._grown: dict[str, int] = {}
         self._opened: dict[str, bool] = {}
+        self._unseen: dict[str, bool] = {}
 
     def scope(self) -> OutputScope:
         """Return the scope for the directory in which a script was started, or in which a notebook is now."""
@@ -75,6 +76,12 @@ class ProgramOutputs:
         """Return the files that setup code has appended to since the last call, with their sizes before."""
         grown, self._grown, self._kept = self._grown, {}, set()
         return grown
+
+    def held(self) -> dict[str, bool]:
+        """Return the files that setup code has opened in compiled code and left open, with whether it emptied them."""
+        if self._unseen:
+            self._unseen = {path: self._unseen[path] for path in self._unseen.keys() & dict(open_files()).keys()}
+        return self._unseen
 
     def rolled_back(self, paths: Iterable[str]) -> set[str]:
         """See `FileUse.rolled_back`."""
@@ -145,11 +152,17 @@ class ProgramOutputs:
     def _hear_setup_code(self, path: str, flags: int, *, is_seen: bool, is_unlinked: bool) -> None:
         if is_seen and len(self._opened) < MOST_FILES:
             self._opened[path] = bool(flags & os.O_APPEND)
-        if not flags & (os.O_TRUNC | os.O_APPEND) or (is_job_running() and not is_building()):
+        elif not (is_seen or is_unlinked) and len(self._unseen) < MOST_FILES:
+            self._unseen[path] = bool(flags & os.O_TRUNC)
+        is_in_place = not flags & (os.O_TRUNC | os.O_APPEND)
+        if (is_in_place and is_seen) or (is_job_running() and not is_building()):
             return
         if path in self._kept or (size := size_of(path)) <= 0:
             return
         ledgers = all_ledgers(self.scope().root)
+        # Code that starts a growing array anew does so within its file. Other such files may be too large to copy.
+        if is_in_place and not any(one.has_grown(self.scope().name_of(path)) for one in ledgers):
+            return
         if not PROGRAM_END.num_jobs:
             self._refuse_second_run(path, flags, [one for one in ledgers if one.is_in_use()])
         if flags & os.O_APPEND:

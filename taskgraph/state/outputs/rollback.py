@@ -12,6 +12,7 @@ The ranks take four steps, and wait for each other in between:
 from __future__ import annotations
 
 import os
+import shutil
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -41,7 +42,7 @@ from taskgraph.state.outputs.marks import (
 from taskgraph.state.outputs.scope import OutputScope
 from taskgraph.state.outputs.stash import Stash
 from taskgraph.state.outputs.task_outputs import TaskOutputs, checksum_of
-from taskgraph.state.outputs.watch import AFRESH, Undone, doubled
+from taskgraph.state.outputs.watch import AFRESH, REOPEN, Undone, doubled
 
 Gather = Callable[[Any], list[Any]]
 """Takes a value that JSON can hold on each rank, and returns those of all ranks."""
@@ -113,6 +114,8 @@ class Rollback:
     ----------
     grown
         For each file that setup code has appended to, the size that it had before.
+    held
+        See `ProgramOutputs.held`.
     verifies
         Whether to read all bytes that are kept.
     is_rerun
@@ -126,6 +129,8 @@ class Rollback:
         The files that are brought back.
     undone
         See `OutputWatch.undone`.
+    leftovers
+        See `Leftovers`.
     """
 
     def __init__(
@@ -135,6 +140,7 @@ class Rollback:
         scope: OutputScope,
         stash: Stash,
         grown: Mapping[str, int],
+        held: Mapping[str, bool],
         *,
         verifies: bool,
         is_rerun: bool,
@@ -149,7 +155,9 @@ class Rollback:
         self.gaps: list[Gap] = []
         self.paths: set[str] = set()
         self.undone: dict[str, Undone] = {}
+        self.leftovers: dict[str, Stamp | None] = {}
         self._cuts: dict[str, _Cut] = {}
+        self._held, self._emptied_and_held = held, list[Gap]()
 
     def plan(self) -> None:
         """Take the steps 2 and 3."""
@@ -171,7 +179,7 @@ class Rollback:
         for name, task, fields in (one for some in self._gather(own) for one in some):
             claims[name][task] = fields and FileClaim(FileMark(*fields[0]), *fields[1:])
         self.paths, self._cuts = set(map(self._scope.path_of, claims)), {}
-        gaps = self._doubled()
+        gaps = [*self._emptied_and_held, *self._doubled()]
         for name in [name for name, of_tasks in claims.items() if min(of_tasks) in self._tasks]:
             path = self._scope.path_of(name)
             try:
@@ -226,8 +234,15 @@ class Rollback:
         """Give the files that setup code has emptied their oldest content back. Those with marks can be verified."""
         for task in self._tasks.values():
             names = [name for name, record in task.records.items() if also_kept or not record.is_kept]
-            for path in map(self._scope.path_of, self._emptied.among(names)):
-                self._put_back(path, self._emptied.copies(path)[0])
+            for name in self._emptied.among(names):
+                copy = self._emptied.copies(path := self._scope.path_of(name))[0]
+                if path not in self._held:
+                    self._put_back(path, copy)
+                elif self._held[path] and (also_kept or not is_undone(task.records[name].now.last, task.at)):
+                    os.remove(path)  # the library would write its own idea of the file over the old content
+                    shutil.copy2(copy, path)
+                    why = "emptied again and kept open by init or the driver. It has its old content back"
+                    self._emptied_and_held.append(Gap(shown(path), why, f"{REOPEN}. {AFRESH}"))
 
     def _put_back(self, path: str, copy: Path) -> None:
         if size_of(path) > 0 and not copy.samefile(path):
@@ -242,6 +257,9 @@ class Rollback:
         wait_until_distinct(stamp.modified for _, stamp, _ in undone if stamp)
         for path, stamp, existed in (one for some in self._gather(undone) for one in some):
             self.undone[path] = Undone(stamp and Stamp(*stamp), existed)
+        records = ((name, one, task) for task in self._tasks.values() for name, one in task.records.items())
+        made = {self._scope.path_of(name) for name, one, task in records if _is_made_later(one, task.at)}
+        self.leftovers = {path: stamp for path, stamp, _ in undone if path in made}
         failed = {gap.subject for gap in self.gaps}
         for task in self._tasks.values():
             for name in (names := [*{*task.records, *task.marks}]):
@@ -271,7 +289,7 @@ class Rollback:
         return [
             (path, stamp_of(path), is_undone(one.replaced, task.at))
             for path, one in records
-            if is_undone(one.replaced, task.at) or ("first" in one.earlier and _is_made_later(one, task.at))
+            if is_undone(one.replaced, task.at) or _is_made_later(one, task.at)
         ]
 
     def _go_back(self, task: RestoredTask, name: str, *, has_failed: bool) -> None:
@@ -292,7 +310,8 @@ class Rollback:
 
 
 def _is_made_later(record: FileRecord, at: Turns) -> bool:
-    return all(turn <= first for turn, first in zip(at, record.earlier["first"][1], strict=True))
+    following = record.earlier["first"][1] if "first" in record.earlier else NONE
+    return all(turn <= first for turn, first in zip(at, following, strict=True))
 
 
 def _has_kept_bytes(path: str, claims: Sequence[FileClaim], verifies: bool) -> bool:

@@ -30,12 +30,13 @@ class _Unit:
         self.writer: object = None
         self.read: dict[tuple[str, str], str] = {}
         self.written: set[tuple[str, str]] = set()
+        self.changed: set[str] = set()
 
     def is_running(self) -> bool:
         """Return whether a task runs. If it has begun another epoch or call, forget the last."""
         writer = PROGRAM.watch and PROGRAM.watch.writer()
         if writer != self.writer:
-            self.writer, self.read, self.written = writer, {}, set()
+            self.writer, self.read, self.written, self.changed = writer, {}, set(), set()
         return writer is not None
 
 
@@ -53,6 +54,13 @@ def note_update(path: str, why: str, name: str = "") -> None:
     if _unit.is_running() and (path, name) not in _unit.written and PROGRAM.watch and is_of_program_now(path):
         PROGRAM.watch.doubles(os.path.realpath(path), why)
         _unit.written.add((path, name))
+
+
+def note_write(path: str, flush: Callable[[], object]) -> None:
+    """Note a change to a file that compiled code has open. `flush` is called before a snapshot, also after a close."""
+    if _unit.is_running() and path not in _unit.changed and PROGRAM.watch and is_of_program_now(path):
+        PROGRAM.watch.writes_within(os.path.realpath(path), flush)
+        _unit.changed.add(path)
 
 
 def before_calls(
@@ -74,8 +82,13 @@ def before_calls(
         patches.apply(When.OUTPUTS, {})
 
 
-def watch_items(cls: str, locate: Locate, is_writable: Callable[[Any], object]) -> None:
-    """Notice ``array[key] += x`` and the like: an epoch's first write to an array goes where it has just read."""
+def watch_items(
+    cls: str, locate: Locate, is_writable: Callable[[Any], object], on_write: Callable[[Any], object] = id
+) -> None:
+    """Notice ``array[key] += x`` and the like: an epoch's first write to an array goes where it has just read.
+
+    `on_write` gets the array before each write.
+    """
 
     def gets(array: Any, key: object = ..., *_: Any, **__: Any) -> None:
         if place := locate(array):
@@ -86,6 +99,7 @@ def watch_items(cls: str, locate: Locate, is_writable: Callable[[Any], object]) 
             if _unit.read.get(place) == repr(key):
                 note_update(place[0], _ADDED_TO, place[1])
             _unit.written.add(place)
+            on_write(array)
 
     before_calls(f"{cls}.__getitem__", gets, is_writable)
     before_calls(f"{cls}.__setitem__", sets, is_writable)

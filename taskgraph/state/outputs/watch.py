@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import math
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Callable
@@ -22,6 +23,7 @@ from taskgraph.state.gaps import Gap, GapReporter
 from taskgraph.state.outputs import streams
 from taskgraph.state.outputs.background import Started, starter_of_thread
 from taskgraph.state.outputs.emptied import size_of
+from taskgraph.state.outputs.leftovers import Leftovers
 from taskgraph.state.outputs.marks import CALLS, EPOCHS
 from taskgraph.state.outputs.scope import OutputScope
 from taskgraph.state.outputs.streams import OutputStream
@@ -39,6 +41,9 @@ class TaskTurn(NamedTuple):
     unit: object
 
 
+REOPEN = "Close it once it is created, and open it with mode 'a' in each epoch that writes"
+
+
 class Undone(NamedTuple):
     """A file that undone turns have written whole: its stamp after the restore, and whether it existed before them."""
 
@@ -50,6 +55,10 @@ def doubled(path: str, why: str) -> Gap:
     """Return the gap for a change that a repeat would make twice. `why` has the remedy as its second sentence."""
     change, _, remedy = why.partition(". ")
     return Gap(shown(path), f"{change} by work that has to be repeated", f"{remedy}. {AFRESH}")
+
+
+def _still_open(files: dict[str, object]) -> dict[str, object]:
+    return {path: files[path] for path in files.keys() & dict(open_files()).keys()} if len(files) > 100 else files
 
 
 class OutputWatch:
@@ -72,6 +81,8 @@ class OutputWatch:
         The callback that is running.
     undone
         The files that a repeat must rewrite before it reads them, by real path.
+    leftovers
+        The files that the undone work of these tasks has created.
     resized
         The files in which undone work has made an array grow, each with the last such epoch.
     """
@@ -88,6 +99,9 @@ class OutputWatch:
         self.calling: Started[TaskTurn] | None = None
         self.undone: dict[str, Undone] = {}
         self.resized: dict[str, int] = {}
+        self.leftovers: Leftovers | None = None
+        self._to_flush: dict[str, Callable[[], object]] = {}
+        self._begun: dict[str, object] = {}
         self._shrunk: set[tuple[str, str]] = set()
         self._thread, self._pid, self._lock = threading.get_ident(), os.getpid(), threading.RLock()
         self._of_epochs: dict[TaskId, Started[TaskTurn]] = {}
@@ -164,6 +178,13 @@ class OutputWatch:
                 self._read.clear()
             self._read.add(path)
 
+    def looks_for(self, path: str) -> None:
+        """Note that the program is about to list a directory, or to create a file that must not exist."""
+        if self.leftovers and self.writer() is not None:
+            with self._lock, own_work(), suppress(OSError):
+                for removed in self.leftovers.remove(os.path.realpath(path)):
+                    self.undone.pop(removed, None)
+
     def _check_read(self, path: str) -> None:
         undone = self.undone[path]
         if undone.stamp is not None and undone.stamp != stamp_of(path):  # another rank has written it again
@@ -182,7 +203,10 @@ class OutputWatch:
         `is_seen` is whether Python opens it, so that its writes can be seen. `task` is the task that is being built.
         """
         appends, is_whole = bool(flags & os.O_APPEND), bool(flags & (os.O_TRUNC | os.O_EXCL))
+        if flags & os.O_EXCL:
+            self.looks_for(path)
         writer = self.writer()
+        self._begun.pop(path, None)
         if (self._scope.is_temporary(path) and not appends and writer) or (size := size_of(path)) < -1:
             return writer is not None
         with self._lock:
@@ -192,6 +216,7 @@ class OutputWatch:
                 is_whole = record is not None and "first" not in record.earlier
             elif writer is not None and is_whole:
                 self.replaces(path)
+                self._begun = self._begun if is_seen else {**_still_open(self._begun), path: writer}
             if is_seen:
                 self.expect(OutputStream(path, writer.outputs.id if writer else task, appends, max(size, 0), is_whole))
             if writer is not None and not is_whole:
@@ -258,6 +283,17 @@ class OutputWatch:
     def _forget_appends(self, path: str) -> None:
         if path in self._appended.values():
             self._appended = {key: one for key, one in self._appended.items() if one != path}
+
+    def writes_within(self, path: str, flush: Callable[[], object]) -> None:
+        """Note that compiled code is about to change a file that it has open. `flush` makes the change reach it."""
+        if (writer := self.writer()) is None or self._scope.is_temporary(path):
+            return
+        with self._lock:
+            name, self._to_flush[path] = self._enter(writer, path), flush
+            writer.outputs.opens(name, writer.turn, size_of(path), appends=False)
+            if self._begun.get(path, writer) != writer:  # each restore loses the handle, so the program begins anew
+                why = f"kept open since its creation, and emptied. {REOPEN}"
+                writer.outputs.doubles(name, (EPOCHS, sys.maxsize), why)
 
     def doubles(self, path: str, why: str) -> None:
         """Note a change that a repeat would make twice."""
@@ -400,6 +436,8 @@ class OutputWatch:
             self._find_handles()
             for file, raw, stream in self.handles(task):
                 self._flush(file, raw, stream)
+            while self._to_flush:
+                self._to_flush.popitem()[1]()
             while self._changed:
                 self._changed.pop().read_contents()
 

@@ -144,6 +144,41 @@ def test_a_small_file_that_is_loaded_changed_and_saved_is_rolled_back(tmp_path):
     assert json.loads((tmp_path / "rows").read_text()) == list(range(10))
 
 
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("frame", ["open(f'out/{len(os.listdir(\"out\"))}', 'w')", "open(f'out/{epoch}', 'x')"])
+def test_a_repeat_does_not_find_the_frames_of_undone_epochs(tmp_path, frame):
+    resumed(crashed(tmp_path, f"with {frame} as f: f.write(str(epoch))", driver="os.makedirs('out', exist_ok=True)"))
+    assert {path.name: path.read_text() for path in tmp_path.glob("out/*")} == {row: row for row in ROWS}
+
+
+SLICE = "self.file.require_dataset('x', (10,), 'i8')[epoch] = epoch + 1"
+OPEN_HDF5 = {
+    "emptied": ("self.file = h5py.File('a.h5', 'w')", SLICE, "emptied again and kept open"),
+    "continued": ("self.file = h5py.File('a.h5', 'a')", SLICE, ""),
+    "made by an epoch": (
+        "self.file = None",
+        f"self.file = self.file or h5py.File('a.h5', 'w'); {SLICE}",
+        "kept open since its creation",
+    ),
+    "reset": (
+        "with h5py.File('a.h5', 'a') as f: f.pop('x', 0); f.create_dataset('x', 0, 'i8', maxshape=(None,))",
+        "with h5py.File('a.h5', 'a') as f: f['x'].resize(len(f['x']) + 1, 0); f['x'][-1] = epoch + 1",
+        "extended",
+    ),
+}
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("kind", OPEN_HDF5)
+def test_an_hdf5_file_never_loses_the_rows_of_earlier_epochs(tmp_path, kind):
+    h5py, (init, step, why) = pytest.importorskip("h5py"), OPEN_HDF5[kind]
+    script = crashed(tmp_path, step, init=init, driver="import h5py")
+    for _ in range(1 + bool(why)):
+        assert (f"NOT PROTECTED: a.h5 is {why}" in resumed(script, status=int(bool(why)))) == bool(why)
+        with h5py.File(tmp_path / "a.h5") as file:
+            assert list(file["x"][: 5 if why else 10]) == list(range(1, 6 if why else 11))
+
+
 H5 = """import h5py
 if not os.path.exists("a.h5"):
     with h5py.File("a.h5", "w") as file:
