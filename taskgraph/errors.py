@@ -72,6 +72,8 @@ class CannotPickle(UsageError):
 
     def __init__(self, error: Exception) -> None:
         too_deep = "it is nested too deeply: use flat lists or arrays"
+        if isinstance(error, RecursionError):
+            vars(error).pop("__notes__", None)  # pickle adds a line for each level
         super().__init__(too_deep if isinstance(error, RecursionError) else f"{type(error).__name__}: {error}")
 
 

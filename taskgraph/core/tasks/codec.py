@@ -62,7 +62,7 @@ class Codec:
             pickler.dump(value)
         except Exception as error:
             return [_by_mpi4py(value, error)]
-        return [stream.getbuffer(), *beside]
+        return [stream.getvalue(), *beside]
 
     def encode_result(self, value: object) -> list[Any]:
         """Do the same as `encode` without copies, for the result of a task."""

@@ -25,7 +25,8 @@ def is_temporary(argument: object) -> bool:
         return False
     # From Python 3.14 on, passing a local variable need not increase its reference count.
     # https://github.com/python/cpython/issues/133164
-    if sys.version_info >= (3, 14) and any(value is argument for value in sys._getframe(2).f_locals.values()):
+    # A generator expression would put `argument` into a cell, which counts as one more reference.
+    if sys.version_info >= (3, 14) and id(argument) in map(id, sys._getframe(2).f_locals.values()):
         return False
     return not weakref.getweakrefcount(argument)
 
