@@ -2,7 +2,7 @@
 #
 #     docker build --tag taskgraph .
 
-ARG BASE=python:3.12-slim-bookworm
+ARG BASE=python:3.15-slim-bookworm
 
 FROM ${BASE} AS build
 RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev

@@ -80,8 +80,8 @@ RECIPE := pyproject.toml setup.py $(filter-out %/constraints.txt %/__pycache__,$
 PINS ?= buildsystem/constraints.txt
 INSTALL := pip install --quiet --no-compile $(addprefix --constraint ,$(PINS))
 
-# PyTorch for the CPU alone (2.13.0+cpu) matches this too, and pip prefers it where it finds it.
-TORCH := torch==2.13.0
+# PyTorch for the CPU alone (2.16.0+cpu) matches this too, and pip prefers it where it finds it.
+TORCH := torch==2.16.0
 
 # pip would use one core for this, and compile the tests of each package too. Some packages have files for other Pythons.
 # Only the packages of the tests get it. The others leave it to Python, which compiles only the files that are imported.
@@ -326,11 +326,11 @@ pictures: build $(VENV)/.torch $(VENV)/.extra-browser-test
 	python docs/site/draw_report.py
 
 # Without the suffix +cpu, the version of PyTorch matches each of its builds.
-# The newest NumPy and SciPy for Python 3.11 have no wheels for 3.15.
+# An older Python gets the newest versions that still support it.
 constraints: $(VENV)/.torch $(VENV)/.extra-docs
 	{ echo '# The versions with which CI passes. `make constraints` writes this file.'; \
 	    pip list --format=freeze --exclude-editable --exclude pip | \
-	    sed -E 's/\+.*//; /^(numpy|scipy)==/s/$$/; python_version < "3.15"/'; } > buildsystem/constraints.txt
+	    sed -E 's/\+.*//; s/$$/; python_version >= "3.14"/'; } > buildsystem/constraints.txt
 
 # The interpreter
 $(VENV)/.made:

@@ -4,7 +4,9 @@
 set -u
 
 suits='import sys; sys.exit(sys.version_info < (3, 11))'
-for candidate in ${1:-python3 python3.14 python3.13 python3.12 python3.11 python3.15}; do
+# The first is that of .python-version: h5py, which the tests need, has no build for 3.15 yet.
+candidates=${1:-python3.14 python3 python3.15 python3.13 python3.12 python3.11}
+for candidate in $candidates; do
     if "$candidate" -c "$suits" 2>/dev/null; then
         python=$candidate
         break
@@ -17,7 +19,7 @@ fail() {
 }
 
 [ -n "${python:-}" ] || fail \
-    "taskgraph needs Python 3.11 or newer; tried: ${1:-python3 python3.14 python3.13 python3.12 python3.11 python3.15}" \
+    "taskgraph needs Python 3.11 or newer; tried: $candidates" \
     "install one, or give its path: make PYTHON=/path/to/python3"
 version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
 "$python" -c 'import ensurepip, venv' 2>/dev/null || fail \

@@ -12,6 +12,8 @@ TESTS=(
     tests/native/test_{atoms,sets,memory}.py
     tests/core/engine/test_same_everywhere.py
     tests/core/rank/test_waiter.py
+    tests/core/tasks/test_protect_without_copy.py
+    tests/test_limits.py
 )
 
 command -v etcd >/dev/null || { buildsystem/get-etcd.sh "$home/bin" && PATH=$home/bin:$PATH; }

@@ -31,7 +31,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: ${{ matrix.python || '3.11' }}
+          python-version: ${{ matrix.python || '3.14' }}
       - run: make ${{ matrix.make }}
 
   soak:
@@ -48,5 +48,5 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make soak-test PART=${{ matrix.part }}

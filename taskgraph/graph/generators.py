@@ -66,7 +66,7 @@ class Streams:
         self.key, self._has_states = key, has_states
         self._switch = Switch(random._inst if has_states else None)
         self._known: dict[str, random_state.GlobalGenerator] = {}
-        self._bits = np.random.get_bit_generator()  # type: ignore[attr-defined]
+        self._bits = np.random.get_bit_generator()
         self._origins = WeakKeyDictionary[Stream, _Origin]()
         self._of_driver: Stream | None = None
         self._at_end = ExitStack()
@@ -146,7 +146,7 @@ class Streams:
 
     def check(self) -> None:
         """Raise `UsageError` if a task has replaced a generator, which the other tasks would then share with it."""
-        if self._has_states and np.random.get_bit_generator() is not self._bits:  # type: ignore[attr-defined]
+        if self._has_states and np.random.get_bit_generator() is not self._bits:
             raise UsageError("a task has called np.random.set_bit_generator: call it before the job starts")
 
     def call_import(self, load: Callable[[], _Result]) -> _Result:
@@ -166,7 +166,7 @@ class Streams:
 def _offset_of_spare() -> int:
     """Find where a `RandomState` keeps the second of a pair of normal variates, behind a flag that it has one."""
     probe, mark = np.random.RandomState(0), np.float64(0.123456789)
-    probe.set_state((*probe.get_state()[:3], 1, mark))  # type: ignore[index, arg-type]
+    probe.set_state((*probe.get_state()[:3], 1, mark))
     return ctypes.string_at(id(probe), type(probe).__basicsize__).index(mark.tobytes()) - 8
 
 

@@ -67,7 +67,7 @@ def as_piece(value: NDArray[Any] | bytes | bytearray | memoryview | DeviceMemory
 def digest_of(piece: Piece | memoryview) -> Digest:
     """Return the digest of a piece, which is the 128-bit XXH3, as in checkpoints."""
     hasher = xxhash.xxh3_128()
-    hasher.update(piece.copy() if isinstance(piece, DeviceMemory) else piece)  # type: ignore[arg-type]
+    hasher.update(piece.copy() if isinstance(piece, DeviceMemory) else piece)
     return hasher.digest()
 
 

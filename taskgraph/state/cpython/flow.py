@@ -143,9 +143,8 @@ def begins_with_receive(code: CodeType, loop: int, offset: int) -> bool:
 
 def _loads_method(instruction: dis.Instruction) -> bool:
     """Return whether an instruction loads an attribute in order to call it."""
-    if sys.version_info >= (3, 12):
-        return instruction.opname == "LOAD_ATTR" and bool((instruction.arg or 0) & 1)
-    return instruction.opname == "LOAD_METHOD"
+    has_flag = sys.version_info >= (3, 12) and instruction.opname == "LOAD_ATTR" and (instruction.arg or 0) & 1
+    return bool(has_flag) or instruction.opname == "LOAD_METHOD"
 
 
 @lru_cache(256)

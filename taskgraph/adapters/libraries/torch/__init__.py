@@ -1,6 +1,6 @@
 """PyTorch: tensors, modules, optimizers, loaders, shards, devices and random numbers.
 
-Tested with 2.13. Read `tensors.py` first.
+Tested with 2.16. Read `tensors.py` first.
 """
 
 from __future__ import annotations
