@@ -302,7 +302,10 @@ class SingleProcessCheckpoints(NoSnapshots):
         name = Name(order.boundary, self._run, 0)
         if order.boundary == self._first and self._ends(order):  # an earlier run was stopped in ``exit``
             self._to_mark = [one.id for one in replicas.primaries if one.calls or one.overrides_committed]
-        if order.boundary == self._first or self._is_writing or not (self._ends(order) or self._is_due(name.boundary)):
+        if order.boundary == self._first:
+            return
+        # The thread of the last checkpoint may not have ended yet. Only the final state waits for that.
+        if not (self._wait() if self._ends(order) else not self._is_writing and self._is_due(name.boundary)):
             return
         # A loop that is restored at its end finishes by itself.
         exit_status = NO_END if self._config.needs.saves_process else max(one.exit_status for one in order.snapshots)

@@ -351,3 +351,18 @@ def test_with_snapshots_on_disk_max_lost_s_makes_a_checkpoint_due(tmp_path):
     for now[0] in (1.0, 2.0):
         due.append(checkpoints._is_due(1))
     assert due == [False, True]
+
+
+def test_the_final_state_on_disk_waits_for_the_thread_of_the_last_checkpoint(tmp_path, monkeypatch, caplog):
+    class Idle(tg.Task):
+        def set_epoch(self, ctx, epoch):
+            ctx.compose(lambda ins, outs: None)
+
+    def lingering(write):
+        return lambda *arguments: (write(*arguments), time.sleep(0.1))
+
+    monkeypatch.setattr(SingleProcessCheckpoints, "_write", lingering(SingleProcessCheckpoints._write))
+    job = tg.Job("slow", 1, epochs=2, checkpoint=str(tmp_path), checkpoint_every=1, snapshots="disk", progress="off")
+    job.set_task_builder(lambda task_id: Idle())
+    assert job.start() == 0
+    assert "NOT SAVED" not in caplog.text and tg.load_checkpoint(str(tmp_path)).epoch == 2
