@@ -2,6 +2,7 @@
 
 import atexit
 import os
+import sys
 from functools import cache
 from importlib.util import find_spec
 
@@ -50,6 +51,10 @@ def prepare_process() -> None:
 
         watch_start()
     file_events.listeners += [emptied_files.hear, file_events.hear]
+
+    # Python deletes this name before it calls the exit handlers, and ours have to know the script.
+    if "__file__" in (names := vars(sys.modules["__main__"])):
+        atexit.register(names.setdefault, "__file__", names["__file__"])
 
 
 def _end_program() -> None:
