@@ -203,7 +203,8 @@ def _library(library: str) -> Extension:
     return Extension(name, sources, depends=headers, libraries=["dl", "pthread"], extra_link_args=flags)
 
 
-setup(
-    ext_modules=[*map(_module, sorted((ROOT / NATIVE).rglob("*.pyx"))), _shared(), *map(_library, LIBRARIES)],
-    cmdclass={"build_ext": BuildNative},
-)
+if __name__ == "__main__":  # Cython's worker processes import this file
+    setup(
+        ext_modules=[*map(_module, sorted((ROOT / NATIVE).rglob("*.pyx"))), _shared(), *map(_library, LIBRARIES)],
+        cmdclass={"build_ext": BuildNative},
+    )
