@@ -247,7 +247,7 @@ def test_no_module_changes_the_process_when_it_is_imported():
     paths = [path for name in set(done.stdout.split()) - {"taskgraph"} for path in modules().get(name, ())]
     statements = [one for path in paths if path.suffix == ".py" for one in ast.parse(path.read_bytes()).body]
     calls = [one.value for one in statements if isinstance(one, ast.Expr) and isinstance(one.value, ast.Call)]
-    assert {ast.unparse(call.func) for call in calls} == {"adapt", "register"}
+    assert {ast.unparse(call.func) for call in calls} == {"adapt", "register", "watch_items"}
 
 
 def test_no_two_classes_have_the_same_name():

@@ -9,7 +9,7 @@ from taskgraph.state.walk import INSTEAD
 
 _PHRASES = {
     re.escape(INSTEAD): ("Create it within each epoch. If it has no state that changes, pass it to tg.scratch in init"),
-    r"use comm\.open to write in several steps": "write with ctx.on_commit",
+    r"use comm\.open to write in several steps": "open it with mode 'w' or 'a'",
     r" \(with collective=True if the ranks share them\)": "",
     r" Or store it in an object that is created before the loop\.": "",
     r"\bBefore the loop": "In init",

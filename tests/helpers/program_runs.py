@@ -1,5 +1,6 @@
 """Let the process of pytest stand for several runs of a script. To taskgraph, all jobs of a process are one run."""
 
+from taskgraph.core.snapshots import log_file
 from taskgraph.core.stored import after_job, same_name
 
 
@@ -12,4 +13,5 @@ def end_program() -> None:
 def forget_program() -> None:
     """Forget the jobs so far without touching their stores, as a killed script does."""
     same_name._known.clear()
+    log_file._taken.clear()
     after_job.PROGRAM_END.__init__()

@@ -132,7 +132,8 @@ def sparse_tables(dropout):
 def two_optimizers(dropout):
     model = network(dropout)
     hidden = getattr(torch.optim, "Muon", torch.optim.Adafactor)([model[3].weight], lr=0.02)
-    return simple(model, optimizers=[hidden, AdamW(set(model.parameters()) - {model[3].weight}, 0.01)])
+    others = list(set(model.parameters()) - {model[3].weight})  # in an order that differs between processes
+    return simple(model, optimizers=[hidden, AdamW(others, 0.01)])
 
 
 @recipe
@@ -160,8 +161,9 @@ def normalized_and_pruned(dropout):
 
 @recipe
 def scripted_and_traced(dropout):
+    script = getattr(torch.jit, "script", lambda module: module)  # PyTorch 2.16 no longer has it
     with warnings.catch_warnings(action="ignore"):  # TorchScript is deprecated
-        scripted = torch.jit.script(nn.Sequential(nn.BatchNorm1d(6), nn.Dropout(dropout)))
+        scripted = script(nn.Sequential(nn.BatchNorm1d(6), nn.Dropout(dropout)))
     model = nn.Sequential(scripted, torch.fx.symbolic_trace(network(dropout)))
     return simple(model, eval_data=labelled(7))._replace(most_tasks=1)
 

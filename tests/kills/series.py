@@ -3,7 +3,6 @@
 import os
 import pickle
 import re
-import select
 import shutil
 import tempfile
 import time
@@ -13,11 +12,14 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+import psutil
+
 import taskgraph
 from taskgraph.testing import mpirun
 from taskgraph.testing.leftovers import MARKER
 from taskgraph.testing.spmd import JobHung, LeftBehind, RunningJob
 from tests.helpers import over_ucx
+from tests.helpers.endings import has_ended
 from tests.kills import model, plans, writes
 from tests.kills.program import timeline
 
@@ -114,12 +116,11 @@ def start(launch, jobs, directory, limit_s):
 
 def wait_while_jobs_begin(running, directory, limit_s):
     """Wait until a launch has ended, or has begun no job for `limit_s` seconds."""
-    with open(os.pidfd_open(running.pid)) as ending:
-        begun, since = 0, time.monotonic()
-        while not select.select([ending], [], [], 3)[0] and time.monotonic() < since + limit_s:
-            running.wait(0.001)  # this notes its shared memory, which costs too much to do it more often
-            if begun < (now := len(list(directory.glob("*/notes.*")))):
-                begun, since = now, time.monotonic()
+    begun, since, launcher = 0, time.monotonic(), psutil.Process(running.pid)
+    while not has_ended(launcher, 3) and time.monotonic() < since + limit_s:
+        running.wait(0.001)  # this notes its shared memory, which costs too much to do it more often
+        if begun < (now := len(list(directory.glob("*/notes.*")))):
+            begun, since = now, time.monotonic()
 
 
 def is_excused(job, output, has_relaunched):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import enum
 import inspect
 import tempfile
 from collections.abc import Iterator
@@ -62,8 +63,9 @@ def _exported(prefix: str, module: object) -> Iterator[str]:
         elif inspect.isclass(value) and issubclass(value, Exception):
             yield from (f"{name} is a {base.__name__}" for base in value.__mro__[1:-3])
         elif inspect.isclass(value) and value.__module__.startswith("taskgraph"):
+            is_enum = issubclass(value, enum.Enum)  # its signature is that of the Python
             yield from _members(name, value)
-            yield from _arguments(name, value) if name not in _MADE_BY_THE_FRAMEWORK else ()
+            yield from _arguments(name, value) if name not in _MADE_BY_THE_FRAMEWORK and not is_enum else ()
 
 
 def _of_a_loop(comm, directory: str) -> list[str]:

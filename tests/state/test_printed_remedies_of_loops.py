@@ -199,9 +199,9 @@ def test_a_list_of_what_to_keep(runs):
 
 @only_run
 def test_the_function_that_opens_a_file_for_several_steps(runs):
-    original = Program("log = open('log', 'w')", "total += step; print(step, file=log)")
+    original = Program("log = open('log', 'w+')", "total += step; print(step, file=log)")
     function = re.search(r"use (\S+) to write in several steps", runs.message(original))[1]
-    mended = replace(original, setup=original.setup.replace("open('log'", f"{function}('mended'"))
+    mended = replace(original, setup=original.setup.replace("open('log', 'w+'", f"{function}('mended'"))
     runs.assert_mends(mended, original)
     assert (runs.folder / "mended").read_text().split() == list(map(str, range(8)))
 

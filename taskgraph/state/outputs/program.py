@@ -89,7 +89,7 @@ class ProgramOutputs:
         with own_work():
             unfinished = (one for one in all_ledgers(scope.root) if not one.is_finished)
             names = {name for one in unfinished for name in one.names(only_kept=True)}
-            return {path for path in paths if scope.name_of(os.path.realpath(path)) in names}
+            return {path for path in paths if scope.name_of(os.path.realpath(path)) in names and size_of(path) > 0}
 
     def copies(self, paths: Iterable[str]) -> dict[str, list[str]]:
         """See `FileUse.copies`."""

@@ -48,15 +48,15 @@ if os.path.exists("clear"):
 os.makedirs("frames", exist_ok=True)
 
 def tick(what):
-    '''Count an event, and end the allocation at the one that the test has chosen.'''
-    with open("ticks", "a") as file:
+    '''Count an event, and end the allocation at the one that the test has chosen. A cache is not rolled back.'''
+    with open(".cache/ticks", "a") as file:
         file.write(what)
-    if os.path.lexists(due := f"due{{os.path.getsize('ticks')}}"):
+    if os.path.lexists(due := f"due{{os.path.getsize('.cache/ticks')}}"):
         os.kill(os.getpid(), int(os.readlink(due)))
-    if what == "e" and os.path.exists("spent"):  # the test has given this allocation a number of epochs
-        with open("spent", "a") as file:
+    if what == "e" and os.path.exists(".cache/spent"):  # the test has given this allocation a number of epochs
+        with open(".cache/spent", "a") as file:
             file.write(what)
-        if os.path.lexists(f"limit{{os.path.getsize('spent')}}"):
+        if os.path.lexists(f"limit{{os.path.getsize('.cache/spent')}}"):
             os.kill(os.getpid(), signal.SIGUSR1)
 
 def constant(value):
@@ -209,8 +209,9 @@ def changed(script, directory, change):
 
 def finish(forked, script, directory, interruptions=(), edited_after=None):
     """Repeat a script, each time in a new batch job, until it ends. Return its count of epochs, and its messages."""
-    driver, ticks, said = directory / "driver.py", directory / "ticks", []
+    driver, ticks, said = directory / "driver.py", directory / ".cache/ticks", []
     script.write(directory)
+    ticks.parent.mkdir(exist_ok=True)
     ticks.touch()
     before = ticks.stat().st_size
     for old in (*directory.glob("result*"), *directory.glob("due*")):
@@ -277,13 +278,14 @@ def test_the_same_command_again_finishes_the_whole_script(forked, examples):
 def finish_in_allocations(forked, script, directory, epochs_each, clears):
     """Requeue a script whose allocations have time for some epochs, within the promised number of them."""
     script.write(directory)
-    (directory / "spent").touch()
+    (directory / ".cache").mkdir(exist_ok=True)
+    (directory / ".cache/spent").touch()
     needed = math.ceil(len(script.rates) * script.stages * EPOCHS / epochs_each)
     batch_job, said = next(BATCH_JOBS), []
     for restart in range(2 * needed + 1):
         if clears:  # as a batch script may do
             shutil.rmtree(directory / "frames", ignore_errors=True)
-        (directory / f"limit{(directory / 'spent').stat().st_size + epochs_each}").symlink_to("spent")
+        (directory / f"limit{(directory / '.cache/spent').stat().st_size + epochs_each}").symlink_to("spent")
         for rates in [[rate] for rate in script.rates] if script.is_shell_loop else [script.rates]:
             done = forked.run(directory / "driver.py", *rates, SLURM_JOB_ID=batch_job, SLURM_RESTART_COUNT=restart)
             said.append(f"--- {rates}: {done.status}\n{done.stderr}")

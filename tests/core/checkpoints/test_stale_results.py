@@ -480,11 +480,12 @@ def test_a_job_that_goes_on_without_its_outputs_names_them(study):
     assert study() == COMPUTED
 
 
-def test_so_does_a_job_whose_log_was_emptied_and_its_result_is_not_kept(study, tmp_path):
+def test_a_job_whose_log_was_emptied_goes_on_only_by_choice_and_its_result_is_not_kept(study, tmp_path):
     study.write(step="print(rate, file=open(f'log{rate}', 'a'))")
     study.stopped(2)
     (tmp_path / "log2").write_text("")
-    assert study() == RETURNED and "its output log2 has changed" in study.said
+    assert study() == ([], [4]) and study.status == 1 and "log2 is shorter than what the job had" in study.said
+    assert study(TASKGRAPH_STRICT=0) == RETURNED and "its output log2 has changed" in study.said
     assert study() == ([2], [4, 8])
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import select
 import signal
 import socket
 import stat
@@ -15,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
 from taskgraph.core.etcd import server as etcd_server
@@ -22,6 +22,7 @@ from taskgraph.core.etcd.channel import EtcdChannel
 from taskgraph.core.etcd.client import EtcdCoordinator
 from taskgraph.core.etcd.server import EtcdServer
 from taskgraph.errors import CoordinatorError, UsageError
+from tests.helpers.endings import has_ended
 from tests.helpers.etcds import LIMIT_S
 
 OUTSIDE = "127.0.0.2"
@@ -149,13 +150,12 @@ def test_it_can_end_with_the_process_that_started_it(tmp_path: Path):
         pid, start = map(int, parent.stdout.readline().split())
         server = EtcdServer(pid, start, "127.0.0.1:1", str(tmp_path / "etcd"))
         assert server.alive()
-        descriptor = os.pidfd_open(pid)
+        process = psutil.Process(pid)
         parent.kill()
     try:
-        assert select.select([descriptor], [], [], LIMIT_S)[0]
+        assert has_ended(process, LIMIT_S)
         assert not server.alive()
     finally:
-        os.close(descriptor)
         server.stop()
 
 

@@ -19,6 +19,7 @@ from taskgraph.config import Config
 from taskgraph.core.snapshots import log
 from taskgraph.core.snapshots.log import RankLog, TaskLog
 from taskgraph.core.tasks.on_commit import CommitCalls
+from tests.helpers.program_runs import end_program
 
 
 class Logging(tg.Task):
@@ -68,6 +69,7 @@ def writes(request, monkeypatch):
 @pytest.mark.parametrize("options", [{}, {"ranks": 2}, {"rehearse": True}])
 def test_the_file_has_all_values_by_epoch_and_task_and_replaces_an_older_log(path, writes, options):
     run(path, 9, tasks=3)
+    end_program()
     run(path, 5, **options)
     assert rows(path) == losses(5)
     assert list(path.parent.iterdir()) == [path]

@@ -203,8 +203,10 @@ class Node(tg.Task):
         self.x += self.epoch
 
     def write(self, epoch, x):
-        with open(f"task-{self.id}", "a") as file:
-            file.write(f"{epoch} {x[0]:.0f}\\n")
+        os.makedirs(".cache", exist_ok=True)
+        for folder in ".", ".cache":  # a cache is not rolled back, so it shows each call
+            with open(f"{folder}/task-{self.id}", "a") as file:
+                file.write(f"{epoch} {x[0]:.0f}\\n")
         if self.id == 0 and epoch == 7 and not os.path.exists("died"):
             open("died", "w").close()
             os.kill(os.getppid() if LAUNCHER else os.getpid(), 9)
@@ -241,10 +243,11 @@ def test_nor_does_it_where_a_rank_of_another_host_takes_over(mpirun, tmp_path, r
 
 
 def assert_all_was_written_once(where, done, *, all_died=False):
-    """See that nothing was written twice but what a task wrote just before it was killed."""
+    """See that each line is there once, and that only the calls were repeated during which a task was killed."""
     wanted = [f"{at} {e * (e - 1) // 2}" for e in range(20) for at in ((e, e + 0.5) if e % 2 else (e,))]
     for task in range(4):
-        written = (where / f"task-{task}").read_text().splitlines()
+        assert (where / f"task-{task}").read_text().splitlines() == wanted, (task, done)
+        written = (where / f".cache/task-{task}").read_text().splitlines()
         if task == 0:
             written.remove("7 21")
         elif all_died and (twice := [line for line in written if written.count(line) > 1]):

@@ -262,8 +262,10 @@ def test_a_call_is_done_only_when_its_threads_are(tmp_path, start):
     assert len(list(tmp_path.glob("model*"))) == 20
 
 
-def test_all_tasks_may_append_to_one_file(tmp_path):
-    script = scripts.write(tmp_path, PROGRAM.format(driver="", init="pass", step="append(epoch)"))
+def test_all_tasks_may_append_to_one_file_if_they_keep_in_step(tmp_path):
+    in_step = "ctx.compose(lambda ins, outs: outs[0].put(1), outs=(all := ctx.allreduce('all')))\n        "
+    source = PROGRAM.format(driver="", init="pass", step="append(epoch)")
+    script = scripts.write(tmp_path, source.replace("ctx.compose(self.step)", f"{in_step}ctx.compose(self.step, all)"))
     done = scripts.run(script, ranks=3, env={"TASKGRAPH_FAULTS": "kill rank=1 epoch=8 phase=compute.end", "PACED": ""})
     assert (done.status, "1 failure survived" in done.stderr) == (0, True), done
     assert sorted(rows_in(tmp_path)) == sorted(ROWS * 3)
