@@ -34,6 +34,7 @@ for version in $PYTHONS; do
         export PATH=$venv/bin:$PATH
         CFLAGS=${CFLAGS:--O0} pip install --quiet --no-compile --no-build-isolation --editable . &&
             python -m pytest -q -W error -n "${JOBS:-2}" --dist loadfile "${left_out[@]}" "${TESTS[@]}" &&
+            python -m pytest -q -W error -n "${JOBS:-2}" -m 'not torch and not soak' tests/test_released.py &&
             python -m pytest -q -W error -n "${JOBS:-2}" -m soak "${left_out[@]}" tests/state/test_corpus.py::test_it_is_kept
     ) || failed+=" $version"
 done

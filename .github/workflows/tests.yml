@@ -27,7 +27,7 @@ jobs:
           python-version-file: .python-version
       - run: .ci/run
 
-  newest-python:
+  other-pythons:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
@@ -36,8 +36,10 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.15"
-      - run: make pythons-test PYTHONS=3.15
+          python-version: |
+            3.11
+            3.15
+      - run: make pythons-test PYTHONS="3.11 3.15"
 
   newest-etcd:
     runs-on: ubuntu-24.04
