@@ -76,6 +76,7 @@ class Copying:
     def adopt(self) -> None:
         """Enter a generation. The copies that were on their way to this rank will never be completed."""
         self.long.give_up()
+        self.shared = SharedCopies(self._member, self._snapshots, self._transport)
         if self._is_short:  # the last generation may have ended before the member had heard of it
             self._give_up_backups()
 
@@ -91,7 +92,6 @@ class Copying:
     def _give_up_backups(self) -> None:
         self._is_short = True
         self._inbox.queue.append((self._member.receive, (-1, Topic.NO_BACKUPS, b"")))
-        self.shared = SharedCopies(self._member, self._snapshots, self._transport)
 
     def interrupted(self) -> None:
         """Drop the copies that have not been sent, because the generation is over."""
