@@ -7,13 +7,14 @@ file in a cache, which is not rolled back. The jobs take turns, and the median c
 """
 
 import os
+import shutil
 import statistics
-import tempfile
 import time
 
 import taskgraph as tg
 
 EPOCHS, EPOCH_S, ROUNDS = 100, 0.01, 5
+FOLDER = "appended-rows"
 
 
 def append(path: str, row: str) -> None:
@@ -68,12 +69,13 @@ def seconds(way: str, folder: str) -> tuple[float, bool]:
 
 def main() -> None:
     """Print the time of each way over that of its baseline."""
-    with tempfile.TemporaryDirectory(dir=".") as folder:
-        os.mkdir(cache := f"{folder}/.cache")
-        for way in "opened each time", "kept open", "on_commit":
-            rounds = [(seconds(way, folder), seconds(way, cache)) for _ in range(ROUNDS)]
-            if rounds[0][0][1]:
-                print(f"{way:18}{statistics.median(ours[0] / plain[0] for ours, plain in rounds):.3f}")
+    os.makedirs(cache := f"{FOLDER}/.cache", exist_ok=True)
+    for way in "opened each time", "kept open", "on_commit":
+        rounds = [(seconds(way, FOLDER), seconds(way, cache)) for _ in range(ROUNDS)]
+        if is_main := rounds[0][0][1]:
+            print(f"{way:18}{statistics.median(ours[0] / plain[0] for ours, plain in rounds):.3f}")
+    if is_main:
+        shutil.rmtree(FOLDER)
 
 
 if __name__ == "__main__":

@@ -44,7 +44,7 @@ _ROWS: dict[When, Iterable[str]] = {
     When.GRAPH: ("mpi4py.MPI.Comm", "mpi4py.MPI.Intracomm", "mpi4py.MPI.Topocomm"),
     When.OUTPUTS: (
         "concurrent.futures.Future.__init__", "threading.Thread.start",
-        "io.FileIO.write", "io.FileIO.close", "io.FileIO.seek", "io.FileIO.readall",
+        "io.FileIO.writable", "io.FileIO.write", "io.FileIO.close", "io.FileIO.seek", "io.FileIO.readall",
     ),
     When.JOB: (
         # sandbox.recording

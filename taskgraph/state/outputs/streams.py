@@ -75,7 +75,7 @@ def stream_of(raw: io.FileIO, listener: StreamListener) -> OutputStream | None:
     if known is None or known[0] is not listener:
         stream = None
         with suppress(OSError, ValueError):
-            stream = listener.stream_of(os.readlink(f"/proc/self/fd/{raw.fileno()}")) if raw.writable() else None
+            stream = listener.stream_of(os.readlink(f"/proc/self/fd/{raw.fileno()}")) if raw.mode != "rb" else None
         known = vars(raw)[_STATE] = listener, stream
     return known[1]
 
@@ -107,6 +107,18 @@ def listen(current: Callable[[], StreamListener | None]) -> None:
 
         return report
 
+    def opening(original: Callable[[io.FileIO], bool]) -> Callable[[io.FileIO], bool]:
+        # `open` asks this right after it has moved to the end. Others may have appended since we looked at the size.
+        def writable(raw: io.FileIO, /) -> bool:
+            listener = None if _STATE in vars(raw) else current()
+            stream = stream_of(raw, listener) if listener else None
+            if stream and stream.appends and not stream.stays_open:
+                stream.end = raw.tell()
+            return original(raw)
+
+        return writable
+
+    patches.wrap(When.OUTPUTS, "io.FileIO.writable", opening)
     for method in "write", "close", "seek", "readall":
         patches.wrap(When.OUTPUTS, f"io.FileIO.{method}", reporting)
 

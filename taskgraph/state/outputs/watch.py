@@ -217,7 +217,8 @@ class OutputWatch:
             elif writer is not None and is_whole:
                 self.replaces(path)
                 self._begun = self._begun if is_seen else {**_still_open(self._begun), path: writer}
-            if is_seen:
+            # A file that a thread writes whole is no handle of its task, although it may be open when the turn ends.
+            if is_seen and not (writer is not None and is_whole and not self._is_own_thread()):
                 self.expect(OutputStream(path, writer.outputs.id if writer else task, appends, max(size, 0), is_whole))
             if writer is not None and not is_whole:
                 name = self._enter(writer, path)
@@ -432,18 +433,22 @@ class OutputWatch:
         """Bring the records up to date with all that a task has written so far, or with None all tasks."""
         if not (self._opened or self._unclosed or self._handles or self._changed):
             return
-        with self._lock, own_work():
-            self._find_handles()
-            for file, raw, stream in self.handles(task):
-                self._flush(file, raw, stream)
-            while self._to_flush:
-                self._to_flush.popitem()[1]()
-            while self._changed:
-                self._changed.pop().read_contents()
+        with own_work():
+            with self._lock:
+                self._find_handles()
+                handles, flushes, self._to_flush = self.handles(task), self._to_flush, {}
+            # Not under the lock: another thread may hold that of the file, and wait for this one.
+            for flush in (*(file.flush for file, _, _ in handles), *flushes.values()):
+                with suppress(OSError, ValueError):  # the program gets the error when it writes or closes
+                    flush()
+            with self._lock:
+                for _, raw, stream in handles:
+                    self._note_flush(raw, stream)
+                while self._changed:
+                    self._changed.pop().read_contents()
 
-    def _flush(self, file: Any, raw: io.FileIO, stream: OutputStream) -> None:
-        with suppress(OSError):  # the program gets the error when it writes or closes
-            file.flush()
+    def _note_flush(self, raw: io.FileIO, stream: OutputStream) -> None:
+        with suppress(OSError, ValueError):  # another thread may have closed it
             if (writer := self._writer_of(stream)) is not None:
                 end = stream.end
                 self._catch_up(stream, raw, writer)

@@ -262,6 +262,21 @@ def test_a_call_is_done_only_when_its_threads_are(tmp_path, start):
     assert len(list(tmp_path.glob("model*"))) == 20
 
 
+def test_the_end_of_a_call_does_not_wait_for_a_thread_that_waits_for_it(tmp_path):
+    driver = """def rows(name):
+    with open(name, "a", buffering=1) as file:
+        for row in range(5000):
+            print(row, file=file)
+
+def export(name):
+    threading.Thread(target=rows, args=[name]).start()
+    time.sleep(0.005)"""
+    source = PROGRAM.format(driver=driver, init="pass", step="ctx.on_commit(export, f'rows{epoch}')")
+    done = scripts.run(scripts.write(tmp_path, source), ranks=None)
+    assert done.status == 0, done
+    assert [len(path.read_text().split()) for path in tmp_path.glob("rows?")] == [5000] * 10
+
+
 def test_all_tasks_may_append_to_one_file_if_they_keep_in_step(tmp_path):
     in_step = "ctx.compose(lambda ins, outs: outs[0].put(1), outs=(all := ctx.allreduce('all')))\n        "
     source = PROGRAM.format(driver="", init="pass", step="append(epoch)")
