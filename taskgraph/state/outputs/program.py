@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING
 
 from taskgraph.config import from_environment
 from taskgraph.core.stored.after_job import PROGRAM_END
 from taskgraph.core.system import invocation
+from taskgraph.core.system.driver_source import shows_steps
 from taskgraph.core.system.file_use import MOST_FILES, open_files
 from taskgraph.core.system.mpi_finalize import is_job_running
 from taskgraph.core.system.origin import own_work
@@ -159,7 +161,8 @@ class ProgramOutputs:
             return
         if path in self._kept or (size := size_of(path)) <= 0:
             return
-        ledgers = all_ledgers(self.scope().root)
+        # `taskgraph.steps` has its journal, so its ranks need not all list the directory.
+        ledgers = [] if self.watch is None and _uses_only_steps() else all_ledgers(self.scope().root)
         # Code that starts a growing array anew does so within its file. Other such files may be too large to copy.
         if is_in_place and not any(one.has_grown(self.scope().name_of(path)) for one in ledgers):
             return
@@ -191,6 +194,11 @@ class ProgramOutputs:
                     f"job {ledgers.name.rpartition('.')[0]!r} is running and appends to {invocation.shown(path)}, "
                     "which this program would destroy: end that run first, or give this one another file"
                 )
+
+
+@cache
+def _uses_only_steps() -> bool:
+    return shows_steps(sys.orig_argv)
 
 
 _connect_unwatched = partial(reopened.connect_restored, str)
