@@ -32,6 +32,7 @@ if os.getsid(0) == os.getpid():  # no terminal can hang up on it, so SIGHUP is m
 if os.getppid() == int(sys.argv[1]):
     os.execv(sys.argv[2], sys.argv[2:])
 """
+_PIDFD_OPEN = 434  # the number of the system call on all architectures but Alpha and MIPS
 _EXITING = 0x4  # PF_EXITING: set as soon as a process dies, long before its memory is freed and its pidfd fires
 _HIDDEN = -1
 """The start time of another user's process that the mount option ``hidepid`` keeps us from reading."""
@@ -315,6 +316,15 @@ def unbound() -> Iterator[None]:
     finally:
         with contextlib.suppress(OSError):
             os.sched_setaffinity(0, bound)
+
+
+def pidfd_to_poll(process: Process) -> int | None:
+    """Do what `open_pidfd` does, also in a Python that was built for old kernels. It cannot send signals through it."""
+    if (descriptor := open_pidfd(process)) == -1:
+        descriptor = max(int(ctypes.CDLL(None).syscall(_PIDFD_OPEN, process.pid, 0)), -1)
+        if descriptor == -1 and not os.path.exists(f"/proc/{process.pid}"):
+            return None
+    return descriptor
 
 
 def open_pidfd(process: Process) -> int | None:
