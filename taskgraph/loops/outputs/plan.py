@@ -3,8 +3,9 @@
 A rollback must not destroy the data of others, nor leave files in a state that never existed. The plan therefore
 follows five rules:
 
-1. Content is removed only from a file that the job owns, has only appended to, or names in ``outputs=``, and only if
-there is no sign of another writer. Giving a file its old name back removes no content, so that is done for any file.
+1. Content is removed only from a file that the job owns, has only appended to, has opened with ``"r+"``, or names in
+``outputs=``, and only if there is no sign of another writer. Giving a file its old name back removes no content, so
+that is done for any file.
 2. `repeated.py` decides which changes of the repeated setup code are undone. Anything else that this code destroyed is
 saved by `salvage.py`.
 3. Some changes have to stay: those of another writer, those of an `on_commit` callback, and those whose old content was
@@ -163,8 +164,9 @@ def plan_undo(
         Why `steps` cannot be undone at all, if so. What the setup code has destroyed is restored even then.
     """
     by_path, is_named = _by_path(steps), now.is_named
-    appended = (path for path, records in by_path.items() if _only_append(records))
-    own = {path for path in appended if not (before.of(path).is_ours or before.of(path).is_shared)}
+    taken = [path for path, records in by_path.items() if _only_append(records)]
+    taken += [one.path for one in steps if one.kind == "updated"]
+    own = {path for path in taken if not (before.of(path).is_ours or before.of(path).is_shared)}
     now = now._replace(is_named=lambda path: path in own or is_named(path))
     cached = {one.path: reasons.CACHE for one in steps if one.kind == "cached"}
     history = _History(before, steps, starts, now, is_whole=refusal not in (reasons.DAMAGED, reasons.UNRECORDED))
@@ -202,7 +204,7 @@ def plan_undo(
 def _by_path(steps: Sequence[Change]) -> dict[str, list[Change]]:
     found: dict[str, list[Change]] = {}
     for one in steps:
-        for path in one.paths if one.kind not in FACTS else ():
+        for path in one.paths if one.kind not in (*FACTS, "updated") else ():
             found.setdefault(path, []).append(one)
     return found
 

@@ -57,9 +57,10 @@ def scope(root: str, named: Sequence[str], own: Sequence[str], *, follows_all: b
     return b"".join(os.fsencode(f"{rules[path]}{path}\0") for path in sorted(rules, key=len, reverse=True)) + b"\0"
 
 
-def with_files(rules: bytes, paths: Sequence[str]) -> bytes:
-    """Return encoded `rules` that also track some files, wherever they are."""
-    return b"".join(os.fsencode(f"{_OF_RANKS}{path}\0") for path in paths) + rules
+def with_files(rules: bytes, appended: Sequence[str], updated: Sequence[str]) -> bytes:
+    """Return encoded `rules` that also track the `appended` files, and copy the old content of the `updated` ones."""
+    more = [*(_NAMED + path for path in updated), *(_OF_RANKS + path for path in appended)]
+    return b"".join(os.fsencode(f"{rule}\0") for rule in more) + rules
 
 
 def _prefix_of(path: str, rules: Mapping[str, str]) -> str:

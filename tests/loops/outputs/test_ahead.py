@@ -44,6 +44,41 @@ def test_appends_to_an_older_file_in_a_temporary_directory_are_rolled_back(tmp_p
     assert (tmp_path / "log").read_text() == lines("old", *range(8)) and "may differ" not in done.stderr, done
 
 
+UPDATES = {
+    "in each step": ("", "        with open('total', 'r+') as file: add(file, step)"),
+    "first in an undone step": ("", "        with open('total', 'r+' if step > 4 else 'r') as file: add(file, step)"),
+    "by a path": ("    import pathlib", "        with pathlib.Path('total').open('r+') as file: add(file, step)"),
+    "kept open": ("    file = open('total', 'r+')", "        add(file, step)"),
+}
+ADD = """
+    def add(file, step):
+        file.seek(0)
+        total = int(file.read())
+        if file.writable():
+            file.seek(0), file.write(str(total + step)), file.flush()
+"""
+
+
+@pytest.mark.soak_except(0, 7)
+@launches
+@pytest.mark.parametrize("how", UPDATES)
+def test_an_older_file_that_steps_read_and_overwrite_is_rolled_back(tmp_path, launch, how):
+    (tmp_path / "total").write_text("90")
+    before, body = UPDATES[how]
+    done = resumed(failed_in_step_5(tmp_path, body, ADD + before, **launch), **launch)
+    assert int((tmp_path / "total").read_text()) == 90 + sum(range(5 if "undone" in how else 0, 8)), done
+    assert "may differ" not in done.stderr, done
+
+
+@pytest.mark.soak
+def test_an_updated_file_keeps_what_somebody_else_has_written_since(tmp_path):
+    (tmp_path / "total").write_text("90")
+    script = failed_in_step_5(tmp_path, UPDATES["in each step"][1], ADD, **PRELOADED)
+    (tmp_path / "total").write_text("1000")
+    done = resumed(script, strict=0, **PRELOADED)
+    assert (tmp_path / "total").read_text() == "1018" and reasons.DISTURBED in done.stderr, done
+
+
 @pytest.mark.soak
 def test_a_log_that_has_vanished_from_a_temporary_directory_ends_the_job(tmp_path):
     script = failed_in_step_5(tmp_path / "work", "        append('../log', step)", **PLAIN)

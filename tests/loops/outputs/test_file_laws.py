@@ -378,7 +378,7 @@ def test_a_frame_of_an_earlier_step_that_is_missing_or_shorter_is_named(tmp_path
 def test_a_warning_that_goes_to_the_log_of_the_program_does_not_damage_it(tmp_path):
     (tmp_path / "older").write_text("old\n")
     before = "    import logging\n    logging.basicConfig(filename='log', filemode='w', format='%(message)s')"
-    body = "        logging.warning(step)\n        with open('older', 'r+') as file: file.write(str(step))"
+    body = "        logging.warning(step)\n        os.write(fd := os.open('older', os.O_RDWR), b'new'), os.close(fd)"
     script = failed_in_step_5(tmp_path, body, before, **PRELOADED)
     resumed(script, **PRELOADED)
     *first, warning = (logged := (tmp_path / "log").read_text().splitlines())[:6]
@@ -435,9 +435,9 @@ def test_the_program_keeps_its_locks(tmp_path, options):
     assert done.stdout == "BlockingIOError:\n", done
 
 
-def test_nothing_is_copied_of_a_file_from_before_the_job_that_is_mapped_or_changed_in_place(tmp_path):
-    for name in ("mapped", "patched"):
-        (tmp_path / name).write_bytes(bytes(1 << 20))
+def test_nothing_is_copied_of_a_file_from_before_the_job_that_is_mapped_or_large(tmp_path):
+    for name, size in ("mapped", 1 << 20), ("patched", 17 << 20):
+        (tmp_path / name).write_bytes(bytes(size))
     source = """
         data, patched = np.memmap("mapped"), open("patched", "r+b", buffering=0)
         for step in tg.steps(5, scratch=["data"]):
