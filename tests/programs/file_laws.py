@@ -29,7 +29,7 @@ from taskgraph import trace
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
 from taskgraph.loops.outputs import leader, report, trimming
-from taskgraph.loops.outputs.files import OutputFiles
+from taskgraph.loops.outputs.restore import OutputFiles
 from taskgraph.loops.outputs.start import ProgramStart
 from taskgraph.notices import say
 from taskgraph.state.outputs import file_events

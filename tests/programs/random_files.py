@@ -18,7 +18,7 @@ from pathlib import Path
 from taskgraph import trace
 from taskgraph.config import Config
 from taskgraph.loops.outputs import trimming
-from taskgraph.loops.outputs.files import OutputFiles
+from taskgraph.loops.outputs.restore import OutputFiles
 from taskgraph.loops.outputs.start import ProgramStart
 from taskgraph.notices import say
 from taskgraph.state.outputs import file_events

@@ -33,7 +33,7 @@ from taskgraph.state.outputs.outlook import Outlook, is_worker, outlook
 
 
 class ProgramStart:
-    """Records the setup code. At the first loop, `taskgraph.loops.outputs.files.OutputFiles` takes over.
+    """Records the setup code. At the first loop, `taskgraph.loops.outputs.restore.OutputFiles` takes over.
 
     Attributes
     ----------

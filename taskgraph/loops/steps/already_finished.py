@@ -16,8 +16,8 @@ from taskgraph.core.stored.finished_run import FinishedRun, Origin
 from taskgraph.core.system.host_answers import once_on_host
 from taskgraph.core.system.mpi import open_communicator
 from taskgraph.core.system.supervised import SupervisedAttempt
-from taskgraph.loops.outputs.files import OutputFiles
 from taskgraph.loops.outputs.relocation import with_moved_files
+from taskgraph.loops.outputs.restore import OutputFiles
 from taskgraph.loops.resume.task_state import read_state
 from taskgraph.loops.steps.meetings import meet_after_job
 from taskgraph.notices import say

@@ -25,7 +25,7 @@ from taskgraph.core.system.mpi_finalize import is_job_running
 from taskgraph.core.system.origin import add_package_of, is_of_program
 from taskgraph.errors import UsageError
 from taskgraph.loops.outputs.at_import import program_start
-from taskgraph.loops.outputs.files import OutputFiles
+from taskgraph.loops.outputs.restore import OutputFiles
 from taskgraph.loops.steps.already_finished import end_if_unchanged, finished_run
 from taskgraph.loops.steps.counters import STEP, Counter, counter_of
 from taskgraph.loops.steps.items import Items, items_of

@@ -40,8 +40,8 @@ from taskgraph.core.tasks.framework import Stored
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.loops.definition import LoopDefinition
-from taskgraph.loops.outputs.files import OutputFiles
 from taskgraph.loops.outputs.relocation import Relocation, with_moved_files
+from taskgraph.loops.outputs.restore import OutputFiles
 from taskgraph.loops.resume.marks import Mark
 from taskgraph.loops.resume.provenance import Provenance
 from taskgraph.loops.resume.run_edit import Edit
