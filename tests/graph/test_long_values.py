@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 import taskgraph as tg
 from taskgraph import thresholds
+from taskgraph.core.tasks.segments import Segments
 from taskgraph.testing.loopback import LoopbackPort
 from tests.helpers.jobs import job_of, put
 from tests.helpers.selection import scaled
@@ -103,6 +104,20 @@ def test_values_of_any_kind_and_length_are_gathered_and_broadcast(place, makers,
         assert [exactly(got[task]) for task in range(7)] == [exactly(values)] * 7
     for got in collected("broadcast", [values] * 2, place=place, copy=copy, root=root, among=range(1, 7)):
         assert [exactly(got[task]) for task in range(1, 7)] == [exactly(values[root])] * 6
+
+
+@pytest.mark.parametrize("place", [[0, 1], [0, 1, 2], [0, 0, 1, 1, 2, 2, 3, 3]], ids=len)
+def test_an_allgather_hands_over_the_long_arrays_of_other_ranks_as_they_have_arrived(monkeypatch, place):
+    arrived, take = tg.scratch([]), Segments.__setitem__
+    monkeypatch.setattr(Segments, "__setitem__", lambda *given: (arrived.append(given[2]), take(*given)))
+    values = [noise(task).reshape(200, -1).T for task in range(len(place))]
+    (got,) = collected("allgather", [values], place=place)
+    assert [exactly(got[task]) for task in range(len(place))] == [exactly(values)] * len(place)
+    arrays = [array for result in got.values() for array in result]
+    assert all(array.flags.writeable and array.flags.owndata for array in arrays)
+    assert len({array.ctypes.data for array in arrays}) == len(arrays)
+    assert len(arrived) == (len(place) > 2) * max(place) * len(place)  # two single arrays travel along the tree
+    assert {*map(id, arrived)} <= {*map(id, arrays)}
 
 
 @pytest.mark.parametrize("root", range(4))

@@ -1,14 +1,16 @@
 """Move the long values of a collective in pieces, once its tree has shown all ranks what they are.
 
-`packing` turns the values into flat arrays, and `taskgraph.core.tasks.pieces` sends and combines these. The results are
-views of memory that may still be on its way to other ranks, so nobody may write to them within the epoch.
+`packing` turns the values into flat arrays, and `taskgraph.core.tasks.pieces` sends and combines these. Unless said
+otherwise, the results are views of memory that may still be on its way to other ranks, so nobody may write to them
+within the epoch.
 """
 
 cimport cython
 
-from taskgraph._native.collectives.combining cimport Combiner
-from taskgraph._native.memory.message cimport empty_bytes
+from taskgraph._native.collectives.combining cimport Combiner, read_only
+from taskgraph._native.memory.message cimport empty_bytes, empty_like
 from taskgraph._native.collectives.packing cimport empty_flat, from_frames, packed, sizes_of, unpacked
+from taskgraph._native.thresholds cimport LONG_VALUE_BYTES
 
 from functools import partial
 
@@ -16,9 +18,9 @@ import numpy as np
 
 from taskgraph.core.tasks.leaves import PackedLeaf
 from taskgraph.core.tasks.pieces import OwnRows, copy_pieces, reduce_scatter
+from taskgraph.core.tasks.segments import Layout, Segments
 
 cdef enum:
-    ALIGNMENT = 64          # of each frame, as PyTorch aligns its tensors
     MOST_REMEMBERED = 16
 
 
@@ -69,59 +71,31 @@ cdef class LongValues:
         return wanted
 
     def spread(self, list announcements, dict frames):
-        """Bring announced values to all ranks, and return them by task. `frames` has the bytes of those of this rank.
+        """Bring announced values to all ranks. `frames` has the bytes of those of this rank.
 
-        The values lie one after the other in one buffer, in the order in which the ranks own its items. So if all ranks
-        have equally many bytes, each owns its own, and nothing has to travel up.
+        Returns
+        -------
+        values : dict
+            The values, by task.
+        are_apart : bool
+            Whether each is an array with memory of its own. One that may still be on its way is a read-only view.
         """
-        plan, process_of = self.routes.plan, self.routes.process_of
-        if len(plan.processes) == 2:
-            return (yield from self._swap(announcements, frames))
-        places = {process: at for at, process in enumerate(plan.processes)}
-        size, slices, held = 0, {}, {}
-        for task, lengths, _ in sorted(announcements, key=lambda one: places[process_of[one.task]]):
-            first = held[process_of[task]][0][0] if process_of[task] in held else size
-            for length in lengths:
-                slices.setdefault(task, []).append(slice(size, size + length))
-                size += -(-length // ALIGNMENT) * ALIGNMENT
-            held[process_of[task]] = [(first, size)]
-        is_one_frame = len(announcements) == 1 and len(announcements[0].lengths) == 1
-        if is_one_frame:    # no padding
-            size = announcements[0].lengths[0]
-            held = {process: [(0, size)] for process in held}
-        key = tuple([(process, spans[0]) for process, spans in held.items()])
-        rounds = self.rounds_for(key, partial(plan.spreading, size, held))
-
-        # Among hosts of different sizes, even the rank that has the whole value receives pieces, to pass them on. They
-        # must not be written into its frame, which may be read-only, for example if the task has lent it.
-        if is_one_frame and frames and not any([one.receives for one in rounds]):
-            buffer = frames.pop(announcements[0].task)[0]
-        else:
-            buffer = empty_bytes(size)
-        for task, own_frames in frames.items():
-            for where, frame in zip(slices[task], own_frames):
-                buffer[where] = frame
-        frames.clear()
-
-        yield from copy_pieces(rounds, plan.own, buffer, self.conversation.send)
-        codec = self.conversation.collective.runner.codec
-        return {
-            task: from_frames([buffer[where] for where in slices[task]], form, codec) for task, _, form in announcements
-        }
-
-    def _swap(self, list announcements, dict frames):
-        """Do the same as `spread` between two ranks, which pass nothing on, and so need no buffer."""
         plan, codec = self.routes.plan, self.conversation.collective.runner.codec
-        other, found = plan.processes[plan.processes[0] == plan.own], {}
-        for task in sorted(frames):
-            for number, frame in enumerate(frames[task]):
-                self.conversation.send(other, (task, number), frame)
-        for task, lengths, form in announcements:
-            own = frames.pop(task, [])
-            for number in range(len(own), len(lengths)):
-                own.append((yield other, (task, number)))
-            found[task] = from_frames(own, form, codec)
-        return found
+        make = partial(Layout, announcements, plan, self.routes.process_of, LONG_VALUE_BYTES)
+        layout = self.rounds_for(tuple(announcements), make)
+        segments = Segments(layout, frames, _typed, _empty)
+        frames.clear()
+        yield from copy_pieces(layout.rounds, plan.own, segments, self.conversation.send)
+        values, are_apart = {}, True
+        for task, _, form in announcements:
+            index = layout.places[task][0][0]
+            if layout.segments[index].form is None:
+                own_frames = [segments.bytes_of(index)[where] for index, where in layout.places[task]]
+                values[task], are_apart = from_frames(own_frames, form, codec), False
+            else:
+                array = segments.arrays[index]
+                values[task] = read_only(array, codec) if index in segments.sent else array
+        return values, are_apart
 
     cdef object rounds_for(self, tuple key, make):
         if key not in self.rounds:
@@ -129,6 +103,15 @@ cdef class LongValues:
                 self.rounds.clear()
             self.rounds[key] = make()
         return self.rounds[key]
+
+
+def _typed(frame, form):
+    return from_frames([frame], form, None)
+
+
+def _empty(segment):
+    flat = empty_bytes(segment.stop - segment.start)
+    return flat if segment.form is None else empty_like(_typed(flat, segment.form))      # a task may get to own it
 
 
 def _rows(outline, spans, first, piece):

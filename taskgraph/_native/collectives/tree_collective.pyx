@@ -283,7 +283,7 @@ cdef class TreeCollective(Collective):
 
     cdef int reach_top(self, object value, Hold hold) except -1:
         if self.announced_bytes and has_announcement(value, self.gathers):
-            return self.begin(self._spread(value))
+            return self.begin(self._spread(value, hold))
         if type(value) is Outline:
             self.verdict = value
             return 0
@@ -371,13 +371,14 @@ cdef class TreeCollective(Collective):
         self.frames[task] = frames
         return Announcement(task, tuple(map(len, frames)), form)
 
-    def _spread(self, value):
+    def _spread(self, value, Hold hold):
         took("values spread in pieces")
         items = value if self.gathers else [value]
         frames, self.frames = self.frames, {}
-        found = yield from self.long_values.spread([item for item in items if type(item) is Announcement], frames)
+        announced = [item for item in items if type(item) is Announcement]
+        found, are_apart = yield from self.long_values.spread(announced, frames)
         items = [found[item.task] if type(item) is Announcement else item for item in items]
-        self.hand_out(items if self.gathers else items[0], SHARED)
+        self.hand_out(items if self.gathers else items[0], hold if are_apart and self.gathers else SHARED)
 
     cdef object with_stand_in(self, Part part, object value, Hold* hold):
         """Return the value of a part, or an `Outline` if it is long and the largest that this rank combines alone."""

@@ -8,7 +8,7 @@ resumed with that message. Between two processes, messages are needed in the ord
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Mapping, Sequence
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,6 +28,14 @@ CombinePieces: TypeAlias = Callable[..., NDArray[Any]]
 
 
 _UP, _COPY = range(2)
+
+
+class Items(Protocol):
+    """A flat array, or something that stands for one."""
+
+    def __getitem__(self, items: slice, /) -> NDArray[Any]: ...
+
+    def __setitem__(self, items: slice, piece: NDArray[Any], /) -> None: ...
 
 
 class Announcement(NamedTuple):
@@ -110,7 +118,7 @@ def _combined(
     return found[0], one.receives[subtree][0].process != own
 
 
-def copy_pieces(rounds: Sequence[CopyRound], own: int, array: NDArray[Any], send: Send) -> Waiting[None]:
+def copy_pieces(rounds: Sequence[CopyRound], own: int, array: Items, send: Send) -> Waiting[None]:
     """Send items of an array, and fill in those that arrive. An item that was sent is not written again."""
     for level, sends, receives in rounds:
         for process, start, stop in _beginning_after(sends, own):
