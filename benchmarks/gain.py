@@ -221,7 +221,7 @@ def prepare():
     x, y = load_breast_cancer(return_X_y=True)
     np.save("x.npy", x := scale(x))
     np.save("y.npy", y)
-    return LogisticRegression(C=1 / (DECAY * len(x)), fit_intercept=False, tol=1e-10).fit(x, y).coef_[0]
+    return LogisticRegression(fit_intercept=False, tol=1e-10).fit(x, y, sample_weight=1 / (DECAY * len(x))).coef_[0]
 
 
 def interval(layout):
