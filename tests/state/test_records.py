@@ -281,4 +281,4 @@ def test_a_history_that_is_read_only_in_part_says_so(tmp_path, caplog):
     values = tg.load_checkpoint(tmp_path)[0]
     assert len(values["log['short']"]) == 99 and "incomplete" not in caplog.text
     assert values["log['long']"][-1] == {"step": MOST_NODES // 4 - 1}
-    assert "log['long'] is incomplete: log['long'][2400]['best']" in caplog.text
+    assert "log['long'] is incomplete: log['long'][2449]['best']" in caplog.text

@@ -78,10 +78,27 @@ cdef class RecordSums:
         self.seen, self.labels, self.rest = seen, [], []
         container = container.copy()    # another thread may add an item meanwhile
         try:
-            found = self.of_dict(container, DICT, 0) if type(container) is dict else self.of_items(container, 0)
+            if type(container) is list:
+                found = self.of_rows(container)
+            else:
+                found = self.of_dict(container, DICT, 0) if type(container) is dict else self.of_items(container, 0)
             return found, list(zip(self.labels, self.rest))
         finally:
             self.seen = self.labels = self.rest = None
+
+    cdef uint64_t of_rows(self, list copy) except 0:
+        """Return `of_items` of the copy of a list. A dictionary that only these two hold cannot be met again."""
+        cdef uint64_t hash = LIST
+        cdef Py_ssize_t at, first
+        cdef bint is_alone
+        for at in range(len(copy)):
+            first, is_alone = len(self.rest), Py_REFCNT(PyList_GET_ITEM(copy, at)) == 2
+            item = copy[at]
+            is_alone = is_alone and type(item) is dict
+            hash = mixed(hash, self.of_dict(item, DICT, 1) if is_alone else self.of_value(item, 0))
+            if len(self.rest) > first:
+                self.prefix(first, f"[{at}]")
+        return hash
 
     cdef uint64_t of_items(self, object items, int depth) except 0:
         cdef uint64_t hash = LIST
@@ -202,9 +219,10 @@ cdef class Texts:
     """The shared texts of a run. Each row has the same keys, so the recent ones are not looked up again."""
     cdef dict by_id
     cdef PyObject* recent[RECENT]
+    cdef bint has_numbers       # of the further types
 
     cdef int clear(self) except -1:
-        self.by_id = {}
+        self.by_id, self.has_numbers = {}, False
         memset(self.recent, 0, sizeof(self.recent))
         return 0
 
@@ -224,6 +242,7 @@ cdef bint is_private(PyObject* address, Py_ssize_t references, numbers, Texts te
             texts.by_id[<size_t>address] = value
         return True
     if cls is not dict and cls is not list and cls is not tuple:
+        texts.has_numbers |= cls is not float
         # Containers find NaN only by its identity.
         return (cls is float or cls in numbers) and not (is_shared and value != value)
     if is_shared or depth == DEPTH:
@@ -242,6 +261,8 @@ cdef bint is_private(PyObject* address, Py_ssize_t references, numbers, Texts te
 
 def private_runs(list items, Py_ssize_t references, numbers, Py_ssize_t shortest):
     """Return each run of items that can be pickled apart from all other objects: its start, its end, and its texts.
+
+    A fourth item says whether it may have any of the `numbers`.
 
     These are trees of lists, tuples and dictionaries whose leaves are numbers or text. Their reference counts prove
     that no other part of a state leads into them, so no pickler's memo has to know them. The exception are the
@@ -263,8 +284,8 @@ def private_runs(list items, Py_ssize_t references, numbers, Py_ssize_t shortest
     for at in range(len(items) + 1):
         if at == len(items) or not is_private(PyList_GET_ITEM(items, at), references, numbers, texts, 0):
             if at - start >= shortest:
-                runs.append((start, at, list(texts.by_id.values())))
+                runs.append((start, at, list(texts.by_id.values()), texts.has_numbers))
             start = at + 1
-            if texts.by_id:
+            if texts.by_id or texts.has_numbers:
                 texts.clear()
     return runs

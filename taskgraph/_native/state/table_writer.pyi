@@ -12,7 +12,7 @@ class TableWriter:
         self,
         form_of_class: Callable[[type], Form],
         attributes_of: Callable[[object], dict[str, object]],
-        scratch: Container[int],
+        scratch: set[int],
         *,
         most_nodes: int,
         long_list: int,

@@ -7,12 +7,12 @@ It describes records (dicts, lists, tuples and plain objects) by itself, and ask
 
 cimport cython
 cimport numpy as cnp
-from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_GET_SIZE, PyByteArray_Resize
+from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_Resize
 from cpython.float cimport PyFloat_AS_DOUBLE
 from cpython.long cimport PyLong_AsLongLongAndOverflow
-from libc.math cimport frexp, ldexp
+from libc.math cimport signbit
 from libc.stdint cimport uint64_t
-from libc.string cimport memcpy, memset
+from libc.string cimport memcpy, memset, strlen
 
 from taskgraph._native.state.records cimport (
     ARRAY, DICT, LIST, NUMBER, OBJECT, OTHER, TUPLE, Form, PyArray_ScalarAsCtype, form_of,
@@ -25,6 +25,8 @@ import numpy as np
 
 cdef extern from "Python.h":
     const char* PyUnicode_AsUTF8AndSize(object, Py_ssize_t*) except NULL
+    bint PyUnicode_IS_ASCII(object)
+    void* PyUnicode_DATA(object)
 
 cdef extern from *:
     ctypedef unsigned long long uint128_t "__uint128_t"
@@ -34,10 +36,15 @@ cnp.import_array()
 cdef enum:
     DEPTH = 8               # deeper values are left to the subclass, which limits the length of a path
     SHORTEST_SECRET = 8     # a shorter text is not worth a lookup
+    SHORT_ROW = 32          # counts as one node: it is written in less time than it takes to leave it out
     ALIGNMENT = 16          # of small arrays
+    MOST_DIGITS = 20        # of an integer of 64 bits
     MOST_DECIMALS = 32      # 2**53 * 5**32 < 2**128
 
 cdef object encode = JSONEncoder(separators=(",", ":")).encode
+
+cdef bytes _pairs = b"".join([b"%02d" % number for number in range(100)])
+cdef const char* PAIRS = _pairs
 
 cdef uint128_t[MOST_DECIMALS + 1] POWERS_OF_FIVE
 POWERS_OF_FIVE[0] = 1
@@ -51,20 +58,23 @@ cdef class Buffer:
     """Bytes that grow at their end."""
 
     cdef bytearray memory
-    cdef Py_ssize_t size
+    cdef char* data
+    cdef Py_ssize_t size, capacity
 
     def __init__(self):
         self.memory = bytearray()
+        self.data = PyByteArray_AS_STRING(self.memory)
 
     cdef inline char* extend(self, Py_ssize_t count) except NULL:
         """Add some bytes, and return where they are."""
-        if self.size + count > PyByteArray_GET_SIZE(self.memory):
+        if self.size + count > self.capacity:
             PyByteArray_Resize(self.memory, 2 * (self.size + count))
+            self.data, self.capacity = PyByteArray_AS_STRING(self.memory), len(self.memory)
         self.size += count
-        return PyByteArray_AS_STRING(self.memory) + self.size - count
+        return self.data + self.size - count
 
-    cdef inline int add(self, bytes data) except -1:
-        memcpy(self.extend(len(data)), <const char*>data, len(data))
+    cdef inline int add(self, const char* text) except -1:
+        memcpy(self.extend(strlen(text)), text, strlen(text))
         return 0
 
     cdef int add_text(self, str text) except -1:
@@ -74,25 +84,33 @@ cdef class Buffer:
         return 0
 
     cdef int add_quoted(self, str text) except -1:
-        cdef Py_UCS4 letter
-        for letter in text:
-            if not 32 <= <int>letter < 127 or letter in '"\\':
+        if not PyUnicode_IS_ASCII(text):
+            return self.add_text(encode_basestring_ascii(text))
+        cdef Py_ssize_t at, count = len(text)
+        cdef const char* letters = <const char*>PyUnicode_DATA(text)
+        cdef char* to = self.extend(count + 2)
+        for at in range(count):
+            if not 32 <= letters[at] < 127 or letters[at] == ord('"') or letters[at] == ord("\\"):
+                self.size -= count + 2
                 return self.add_text(encode_basestring_ascii(text))
-        self.add(b'"')
-        self.add_text(text)
-        return self.add(b'"')
+            to[at + 1] = letters[at]
+        to[0] = to[count + 1] = ord('"')
+        return 0
 
+    @cython.cdivision(True)
     cdef int add_integer(self, long long value) except -1:
-        cdef char[20] digits
-        cdef int first = 20
+        cdef char[2 * MOST_DIGITS] digits       # twice as many, so that a copy of a fixed length stays within them
+        cdef int first = MOST_DIGITS
         cdef uint64_t rest = -<uint64_t>value if value < 0 else <uint64_t>value
-        while rest or first == 20:
-            first -= 1
-            digits[first] = ord("0") + rest % 10
-            rest //= 10
+        while rest or first == MOST_DIGITS:
+            first -= 2
+            memcpy(digits + first, PAIRS + 2 * (rest % 100), 2)
+            rest //= 100
+        first += digits[first] == ord("0")
         if value < 0:
             self.add(b"-")
-        memcpy(self.extend(20 - first), digits + first, 20 - first)
+        memcpy(self.extend(MOST_DIGITS), digits + first, MOST_DIGITS)
+        self.size -= first
         return 0
 
     cdef int add_float(self, double value) except -1:
@@ -104,8 +122,11 @@ cdef class Buffer:
         """
         cdef int exponent, decimals
         if not 1e-14 < abs(value) < 1e14:
-            return self.add_text(encode(value))
-        cdef uint128_t product = <uint64_t>ldexp(frexp(abs(value), &exponent), 53)
+            return self.add_text(encode(value)) if value or signbit(value) else self.add(b"0.0")
+        cdef uint64_t bits = 0, one = 1
+        memcpy(&bits, &value, sizeof(bits))
+        cdef uint128_t product = bits & ((one << 52) - 1) | one << 52
+        exponent = <int>(bits >> 52 & 0x7FF) - 1022     # as `frexp` gives it
         decimals = 117 - <int>(100 + (exponent - 1) * 0.30102999566398120)      # 17 - floor(log10(2**(exponent - 1)))
         product *= POWERS_OF_FIVE[decimals]
         exponent += decimals - 53
@@ -115,7 +136,7 @@ cdef class Buffer:
         return self.add_integer(decimals)
 
     cdef bytes content(self):
-        return PyByteArray_AS_STRING(self.memory)[:self.size]
+        return self.data[:self.size]
 
 
 @cython.final
@@ -129,7 +150,7 @@ cdef class Place:
     cdef int depth
     cdef Form form              # OTHER: `node` describes the value
     cdef object node
-    cdef list parts             # plain values, rows and places; for a dictionary or an object, each follows its key
+    cdef list parts             # plain values, places and written rows; in a dict or an object, each follows its key
 
 
 cdef class TableWriter:
@@ -139,7 +160,7 @@ cdef class TableWriter:
     ----------
     form_of_class, attributes_of
         As for `RecordSums`.
-    scratch
+    scratch : set
         The ids of objects that only the subclass can describe.
     most_nodes
         The largest number of nodes for one variable.
@@ -147,7 +168,8 @@ cdef class TableWriter:
         Lists of at least `long_list` items, and arrays of at least `large` bytes, are left to the subclass.
     """
 
-    cdef object form_of_class, attributes_of, scratch
+    cdef object form_of_class, attributes_of
+    cdef set scratch
     cdef Py_ssize_t most_nodes, long_list, large, room
     cdef list todo
     cdef dict seen, variables
@@ -231,22 +253,28 @@ cdef class TableWriter:
             return len(<str>value) < SHORTEST_SECRET or <size_t><void*>value not in self.scratch
         return cls is float or cls is bool or value is None
 
-    cdef bint takes_row(self, object row) except -1:
-        """Take the room for a dictionary or a tuple of plain values, which needs no place. False for all others."""
-        if not (type(row) is dict or type(row) is tuple) or len(row) > self.room or self.current.depth + 1 >= DEPTH:
+    cdef bint add_row(self, object row) except -1:
+        """Write a dictionary or a tuple of plain values at once, since it needs no place. False for all others."""
+        if not (type(row) is dict or type(row) is tuple) or self.current.depth + 1 >= DEPTH:
             return False
-        if type(row) is tuple:
-            for item in <tuple>row:
-                if not self.is_plain(item):
-                    return False
-        else:
-            for key, item in (<dict>row).items():
-                if not (type(key) is str and self.is_plain(item)):
-                    return False
-        if <size_t><void*>row in self.scratch:
+        cdef Py_ssize_t room = len(row) if len(row) > SHORT_ROW else 0
+        if room > self.room or <size_t><void*>row in self.scratch:
             return False
-        self.room -= len(row)
-        return True
+        cdef Py_ssize_t before = self.text.size
+        if before:
+            self.text.add(b",")
+        if self.write_tuple(row) if type(row) is tuple else self.write_dict(row):
+            self.room -= room
+            return True
+        self.text.size = before
+        return False
+
+    cdef int take_rows(self, list parts) except -1:
+        """Move the rows that `add_row` has written into the parts of their container."""
+        if self.text.size:
+            parts.append(self.text.content())
+            self.text.size = 0
+        return 0
 
     cdef int visit(self, Place place) except -1:
         cdef object value = place.value, items = value, number
@@ -285,8 +313,11 @@ cdef class TableWriter:
         if form == LIST or form == TUPLE:
             is_long = len(items) >= self.long_list
             for item in items:
-                parts.append(item if is_long and self.takes_row(item) else self.part(item, None, at))
+                if not (is_long and self.add_row(item)):
+                    self.take_rows(parts)
+                    parts.append(self.part(item, None, at))
                 at += 1
+            self.take_rows(parts)
         else:
             for key, item in items.items() if type(items) is dict else items:
                 if form == DICT and type(key) is not str:
@@ -342,8 +373,8 @@ cdef class TableWriter:
             elif at:
                 self.text.add(b",")
             part = place.parts[at]
-            if not has_keys and (type(part) is dict or type(part) is tuple):
-                self.write_row(part)
+            if type(part) is bytes:
+                memcpy(self.text.extend(len(<bytes>part)), <const char*><bytes>part, len(<bytes>part))
             else:
                 self.write(part)
         self.text.add(b"]]" if has_keys and place.parts else b"]")
@@ -352,24 +383,37 @@ cdef class TableWriter:
             self.write(type(place.value).__name__)
         return self.text.add(b"}")
 
-    cdef int write_row(self, object row) except -1:
+    cdef bint write_tuple(self, tuple row) except -1:
+        """Write a tuple. Return False at the first item that is not plain."""
         cdef bint is_first = True
-        if type(row) is tuple:
-            self.text.add(b'{"tuple":[')
-            for item in <tuple>row:
-                self.text.add(b"" if is_first else b",")
-                self.write(item)
-                is_first = False
-        else:
-            self.text.add(b'{"dict":[')
-            for key, item in (<dict>row).items():
-                self.text.add(b"[" if is_first else b",[")
-                self.write(key)
+        self.text.add(b'{"tuple":[')
+        for item in row:
+            if not self.is_plain(item):
+                return False
+            if not is_first:
                 self.text.add(b",")
-                self.write(item)
-                self.text.add(b"]")
-                is_first = False
-        return self.text.add(b"]}")
+            self.write(item)
+            is_first = False
+        self.text.add(b"]}")
+        return True
+
+    cdef bint write_dict(self, dict row) except -1:
+        """Write a dictionary. Return False at the first value that is not plain, or key that is no text."""
+        cdef bint is_first = True
+        self.text.add(b'{"dict":[')
+        for key, item in row.items():
+            if not (type(key) is str and self.is_plain(item)):
+                return False
+            if not is_first:
+                self.text.add(b",")
+            self.text.add(b"[")
+            self.text.add_quoted(key)
+            self.text.add(b",")
+            self.write(item)
+            self.text.add(b"]")
+            is_first = False
+        self.text.add(b"]}")
+        return True
 
     cdef int write_array(self, object value, Form form) except -1:
         cdef int dimensions = cnp.PyArray_NDIM(value) if form == ARRAY else 0

@@ -403,7 +403,8 @@ def _refuse_addresses(numbers: Mapping[int, str], seen: Mapping[int, object]) ->
         raise RefusedPart(
             numbers[number], "the address of an array, which changes after a failure: get it in each step"
         )
-    for number in numbers.keys() & seen.keys():
+    rows = {id(row) for value in seen.values() if type(value) is list for row in value if type(row) is dict}
+    for number in numbers.keys() & (seen.keys() | rows):  # `Rules.parts_of_many` may leave rows out of `seen`
         raise MadeWithId(
             numbers[number],
             "based on the id() of an object, which changes after a failure: use the object, or give it a number. If a "

@@ -91,13 +91,15 @@ def in_pieces(items: list[Any], *, is_copy: bool) -> list[Piece]:
     """
     pieces: list[Piece] = []
     end = 0
-    for start, stop, texts in private_runs(items, 1 + is_copy, AS_NUMBER, _SHORTEST_RUN):
+    for start, stop, texts, has_scalars in private_runs(items, 1 + is_copy, AS_NUMBER, _SHORTEST_RUN):
         # Other objects may refer to the same strings. Putting these into the memo makes this pickler write only
         # references to them. The strings themselves go into the caller's pickle, which preserves their identity. They
         # are passed in a deque, because the caller would pickle a list of strings separately again.
         stream = io.BytesIO()
         pickler = _RunPickler(stream, 5)
         pickler.memo = {id(text): (at, text) for at, text in enumerate(texts)}
+        # No row occurs twice, so none has to enter the memo, which takes half of the time. A scalar's class has to.
+        pickler.fast = not has_scalars
         pickler.dump(items[start:stop])
         pieces += items[end:start], (stream.getvalue(), collections.deque(texts))
         end = stop

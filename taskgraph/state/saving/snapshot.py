@@ -328,17 +328,17 @@ class LoopState:
         # Read the variables first: until a frame's `f_locals` is refreshed, it keeps their old values alive.
         variables = self._remade.as_saved(self._variables())
         self._release_unreferenced_arrays()
-        contents = [
-            (path, content)
-            for path, (value, kind) in self._found.items()
-            if not self._is_same(path, value) and (content := content_at(path, value, kind)) is not None
-        ]
-        copies = {id(content[0]) for path, content in contents if path in self._lists}
+        changed = {path: one for path, one in self._found.items() if not self._is_same(path, one[0])}
+        taken = {path: content_at(path, *one) for path, one in changed.items() if not _is_list(*one)}
         outside, names, kept_settings = self._take_outside()
         types_ = [(path, type(value)) for path, value, cls in self._types if type(value) is not cls]
         deleted = [name for name in self._names if name not in variables]
         results = self._results()
         prints = self._fingerprint(variables)
+        # Lists are copied only now, since the fingerprint is quicker for rows to which nothing else refers.
+        taken |= {path: content_at(path, *one) for path, one in changed.items() if path not in taken}
+        contents = [(path, content) for path in changed if (content := taken[path]) is not None]
+        copies = {id(content[0]) for path, content in contents if path in self._lists}
         hooks = self._hooks.changed()
         self._weak.clear()
         try:
@@ -639,6 +639,10 @@ def bind(frame: types.FrameType, variables: Mapping[str, object], deleted: Seque
         for name in deleted:
             names.pop(name, None)
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(bool(deleted)))
+
+
+def _is_list(value: object, kind: Kind) -> bool:
+    return kind is SEQUENCE and type(value) is list
 
 
 def _has_memory(value: object) -> bool:

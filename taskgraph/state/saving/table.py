@@ -18,7 +18,6 @@ from numpy.lib.array_utils import byte_bounds
 from numpy.lib.format import dtype_to_descr
 from numpy.typing import NDArray
 
-from taskgraph._native.state.checks import Tables
 from taskgraph._native.state.records import Form
 from taskgraph._native.state.table_writer import TableWriter, as_numbers
 from taskgraph.core.checkpoints.values import CUT_OFF, MASKED, Node, label_of
@@ -78,7 +77,7 @@ class _Table(TableWriter):
     def __init__(self, large: tuple[Large, ...], nodes: Mapping[int, Node], *, has_small_ones: bool) -> None:
         # An array that may lie within a large value is left to `_array`, so that its node points there.
         self._nodes, self._least = nodes, 1 if has_small_ones else LARGE
-        special = Tables(SCRATCH_OBJECTS, nodes)
+        special = {*SCRATCH_OBJECTS, *nodes}
         super().__init__(
             form_of_class, attributes_of, special, most_nodes=MOST_NODES, long_list=_MANY, large=self._least
         )
