@@ -60,7 +60,7 @@ def check(model):
 
 
 if __name__ == "__main__":
-    job = tg.Job("dropout", TASKS, epochs=EPOCHS, backups=1)
+    job = tg.Job("dropout", TASKS, epochs=EPOCHS)
     job.set_task_builder(lambda task_id: Learner())
     status = job.start()
     if job.is_main:

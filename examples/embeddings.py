@@ -96,7 +96,7 @@ def check(table):
 
 
 if __name__ == "__main__":
-    job = tg.Job("embeddings", len(SHARDS) + len(WORKERS), epochs=STEPS, backups=1)
+    job = tg.Job("embeddings", len(SHARDS) + len(WORKERS), epochs=STEPS)
     job.set_task_builder(lambda task_id: Shard() if task_id in SHARDS else Worker())
     status = job.start()
     if job.is_main:

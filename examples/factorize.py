@@ -71,7 +71,7 @@ def check(factors):
 
 
 if __name__ == "__main__":
-    job = tg.Job("factorize", num_tasks=GRID.size, backups=1, epochs=UPDATES)
+    job = tg.Job("factorize", num_tasks=GRID.size, epochs=UPDATES)
     job.set_task_builder(lambda task_id: Block())
     status = job.start()
     if job.is_main:

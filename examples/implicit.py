@@ -91,7 +91,7 @@ class Segment(tg.Task):
 
 
 if __name__ == "__main__":
-    job = tg.Job("implicit", num_tasks=TASKS, backups=1)
+    job = tg.Job("implicit", num_tasks=TASKS)
     job.set_task_builder(lambda task_id: Segment())
     status = job.start()
     if job.is_main:

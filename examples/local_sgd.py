@@ -88,7 +88,7 @@ def check(weights):
     print(f"local_sgd: test accuracy {accuracy:.3f}, with the bits of a plain loop; checksum {checksum:08x}")
 
 
-job = tg.Job("local_sgd", TASKS, epochs=ROUNDS, backups=1, lookahead=4)
+job = tg.Job("local_sgd", TASKS, epochs=ROUNDS, lookahead=4)
 job.set_task_builder(lambda task_id: Learner())
 status = job.start()
 if job.is_main:

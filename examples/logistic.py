@@ -36,7 +36,7 @@ class Learner(tg.Task):
         return self.w
 
 
-job = tg.Job("logistic", TASKS, epochs=STEPS, backups=1)
+job = tg.Job("logistic", TASKS, epochs=STEPS)
 job.set_task_builder(lambda task_id: Learner())
 status = job.start()
 if job.is_main:

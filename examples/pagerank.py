@@ -43,7 +43,7 @@ class Part(tg.Task):
         return self.ranks
 
 
-job = tg.Job("pagerank", len(PARTS), backups=1, weights=[FLOW[pages].nnz for pages in PARTS])
+job = tg.Job("pagerank", len(PARTS), weights=[FLOW[pages].nnz for pages in PARTS])
 job.set_task_builder(lambda task_id: Part())
 status = job.start()
 if job.is_main:

@@ -117,7 +117,7 @@ def check(weights):
 
 
 if __name__ == "__main__":
-    job = tg.Job("pipeline", num_tasks=LOSS + 1, backups=1, epochs=BATCHES)
+    job = tg.Job("pipeline", num_tasks=LOSS + 1, epochs=BATCHES)
     job.set_task_builder(lambda task_id: {DATA: Data, LOSS: Loss}.get(task_id, Layer)())
     status = job.start()
     if job.is_main:

@@ -32,8 +32,7 @@ def step(u):
 class Strip(tg.Task):
     def init(self, framework):
         task, rows = framework.task_id, ROWS // TASKS
-        # The epochs are very short, and a protected array has the fastest snapshots.
-        self.u = framework.protect("u", plate()[task * rows : (task + 1) * rows + 2])
+        self.u = plate()[task * rows : (task + 1) * rows + 2].copy()
         sides = {task - 1: (1, 0), task + 1: (-2, -1)}  # by neighbor: the row that it gets, and the one that it gives
         self.sides = {other: rows for other, rows in sides.items() if 0 <= other < TASKS}
 
@@ -60,7 +59,7 @@ class Strip(tg.Task):
         return self.u[1:-1]
 
 
-job = tg.Job("plate", TASKS, backups=1, lookahead=32)
+job = tg.Job("plate", TASKS, lookahead=32)
 job.set_task_builder(lambda task_id: Strip())
 status = job.start()
 if job.is_main:

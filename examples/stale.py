@@ -55,7 +55,7 @@ def plain_loop():
     return w
 
 
-job = tg.Job("stale", TASKS, epochs=STEPS, backups=1, lookahead=4 * STALENESS)
+job = tg.Job("stale", TASKS, epochs=STEPS, lookahead=4 * STALENESS)
 job.set_task_builder(lambda task_id: Learner())
 status = job.start()
 if job.is_main:

@@ -91,7 +91,7 @@ class Strip(tg.Task):
 
 def simulate(case: Case, steps: int) -> tg.Job:
     """Run one job to its end. Exit the program if it is stopped or fails, since it then has no results."""
-    job = tg.Job(case.name, num_tasks=TASKS, epochs=steps, backups=1, checkpoint="saved", inputs=case, code_version=1)
+    job = tg.Job(case.name, num_tasks=TASKS, epochs=steps, checkpoint="saved", inputs=case, code_version=1)
     job.set_task_builder(lambda task_id: Strip(case))
     job.add_topology(tg.topology.Ring())
     if status := job.start():
