@@ -41,7 +41,8 @@ job.set_task_builder(lambda task_id: Learner())
 status = job.start()
 if job.is_main:
     w = job.results[0]
-    theirs = LogisticRegression(C=1 / (DECAY * len(X)), fit_intercept=False, tol=1e-10).fit(X, Y)
+    # The weight of the samples sets the strength of the penalty relative to the loss.
+    theirs = LogisticRegression(fit_intercept=False, tol=1e-10).fit(X, Y, sample_weight=1 / (DECAY * len(X)))
     np.testing.assert_allclose(w, theirs.coef_[0], atol=1e-6)
     print(f"logistic: accuracy {np.mean((X @ w > 0) == Y):.4f}, as scikit-learn; checksum {zlib.crc32(w.data):08x}")
 sys.exit(status)

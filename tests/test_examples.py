@@ -211,7 +211,7 @@ def test_training_on_files_logs_the_loss_of_scikit_learn_and_the_same_after_a_ki
     printed, logged = in_one_process(script, "data"), log.read_text()
     x, y = datasets.load_breast_cancer(return_X_y=True)
     x = preprocessing.add_dummy_feature(preprocessing.scale(x))
-    model = linear_model.LogisticRegression(C=10 / len(x), fit_intercept=False, tol=1e-10).fit(x, y)
+    model = linear_model.LogisticRegression(fit_intercept=False, tol=1e-10).fit(x, y, sample_weight=10 / len(x))
     assert float(logged.split(",")[-1]) == pytest.approx(metrics.log_loss(y, model.predict_proba(x)), rel=1e-5)
     log.unlink()
     done = mpirun.run(script, args=["data"], ranks=2, env={"TASKGRAPH_FAULTS": "kill rank=0 epoch=150"}, cwd=tmp_path)

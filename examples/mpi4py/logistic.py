@@ -21,6 +21,7 @@ for _ in range(STEPS):
     w -= RATE * (gradient / len(X) + DECAY * w)
 
 if comm.rank == 0:
-    theirs = LogisticRegression(C=1 / (DECAY * len(X)), fit_intercept=False, tol=1e-10).fit(X, Y)
+    # The weight of the samples sets the strength of the penalty relative to the loss.
+    theirs = LogisticRegression(fit_intercept=False, tol=1e-10).fit(X, Y, sample_weight=1 / (DECAY * len(X)))
     np.testing.assert_allclose(w, theirs.coef_[0], atol=1e-6)
     print(f"logistic: accuracy {np.mean((X @ w > 0) == Y):.4f}, as scikit-learn; checksum {zlib.crc32(w.data):08x}")
