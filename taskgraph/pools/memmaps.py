@@ -12,13 +12,13 @@ import socket
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
-from pathlib import Path
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import numpy as np
 
 from taskgraph.core.system.host_directory import machine
+from taskgraph.core.system.memory_maps import map_at
 
 _NOTE = (
     "An np.memmap was passed as a read-only copy, since only calls on the host of main can share its file. To write "
@@ -60,11 +60,8 @@ def place_of(array: Any) -> PlaceInFile | None:
 def _file_at(address: int) -> PlaceInFile | None:
     # The array's own file name may belong to another file by now.
     with suppress(OSError):
-        for line in os.fsdecode(Path("/proc/self/maps").read_bytes()).splitlines():
-            addresses, _, offset, *_, path = line.split(maxsplit=5)
-            start, stop = (int(one, 16) for one in addresses.split("-"))
-            if start <= address < stop:
-                return PlaceInFile(_this_host(), path, os.stat(path).st_ino, int(offset, 16) - start)
+        if (found := map_at(address)) is not None:
+            return PlaceInFile(_this_host(), found.file, os.stat(found.file).st_ino, found.offset - found.start)
     return None
 
 

@@ -20,6 +20,7 @@ from pathlib import Path
 
 from taskgraph.core.system.files import read_process
 from taskgraph.core.system.listing import matching
+from taskgraph.core.system.memory_maps import memory_maps
 from taskgraph.core.system.mpi_files import lone_sessions
 from taskgraph.core.system.processes import alive
 from taskgraph.core.system.waiter.fork import PROGRAM as WAITER
@@ -223,9 +224,7 @@ def _strings(path: Path) -> list[str]:
 
 def _open_files(pid: int) -> Iterator[str]:
     with suppress(OSError):
-        for line in Path("/proc", str(pid), "maps").read_text().splitlines():
-            if str(SHARED) in line:
-                yield line[line.index(str(SHARED)) :]
+        yield from (one.file for one in memory_maps(str(SHARED), pid=pid))
     with suppress(OSError):
         for descriptor in os.listdir(f"/proc/{pid}/fd"):
             with suppress(OSError):

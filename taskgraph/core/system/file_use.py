@@ -22,6 +22,7 @@ from typing import NamedTuple
 from taskgraph.core.system.file_clock import wait_until_distinct
 from taskgraph.core.system.fingerprints import Stamp, digest_of_file, stamp_of
 from taskgraph.core.system.invocation import is_interactive
+from taskgraph.core.system.memory_maps import memory_maps
 from taskgraph.core.system.origin import has_own_files, is_of_installed_library, own_work, source_files
 from taskgraph.errors import UsageError
 
@@ -265,8 +266,7 @@ def open_files() -> Iterator[tuple[str, bool]]:
 def mapped_files() -> dict[str, str]:
     """Return the real path of each mapped file, with the permissions of all its mappings, such as ``r--pr-xp``."""
     found: dict[str, str] = {}
-    with open("/proc/self/maps", errors="surrogateescape") as lines:
-        for fields in (line.rstrip("\n").split(maxsplit=5) for line in lines):
-            if (path := fields[-1]).startswith("/"):
-                found[path] = found.get(path, "") + fields[1]
+    for one in memory_maps("/"):
+        if one.file.startswith("/"):
+            found[one.file] = found.get(one.file, "") + one.access
     return found

@@ -13,10 +13,10 @@ import logging
 import os
 import sys
 from collections.abc import Container, MutableMapping
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from taskgraph.config import Waiting
+from taskgraph.core.system.memory_maps import memory_maps
 from taskgraph.core.system.mpi_settings import effective
 from taskgraph.core.system.mpi_threads import UcxUse
 from taskgraph.core.system.mpi_version import check, loaded
@@ -151,7 +151,7 @@ def discard_late_messages(communicator: Intracomm) -> None:
 
 
 def _has_loaded_ucx() -> bool:
-    return b"/libuct" in Path("/proc/self/maps").read_bytes()
+    return bool(memory_maps("/libuct"))
 
 
 def _thread_obstacle() -> str | None:

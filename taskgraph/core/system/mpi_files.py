@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
+from taskgraph.core.system.memory_maps import memory_maps
 from taskgraph.core.system.processes import Process, all_processes
 
 # The launcher's own directory, such as ``/tmp/ompi.PID``.
@@ -186,13 +187,11 @@ def _open_directory(path: str) -> int:
 
 def mapped_files(process: Process | None = None) -> frozenset[str]:
     """Return the paths of all files that a process of this user has mapped; None: the calling process."""
-    pid = "self" if process is None else str(process.pid)
     try:
-        with open(f"/proc/{pid}/maps", encoding="utf-8", errors="surrogateescape") as maps:
-            fields = [line.split(None, 5) for line in maps]
+        maps = memory_maps("/", pid=None if process is None else process.pid)
     except OSError:  # the process has ended
         return frozenset()
-    return frozenset(field[5].rstrip("\n") for field in fields if len(field) == 6 and field[5].startswith("/"))
+    return frozenset(one.file for one in maps if one.file.startswith("/"))
 
 
 def pmix_library(process: Process | None = None) -> str | None:

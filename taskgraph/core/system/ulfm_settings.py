@@ -21,9 +21,9 @@ import os
 import re
 from collections.abc import Mapping, MutableMapping
 from contextlib import suppress
-from pathlib import Path
 
 from taskgraph import thresholds
+from taskgraph.core.system.memory_maps import memory_maps
 from taskgraph.core.system.mpi_settings import MCA, described, effective, selects
 
 _FLAGS, _FRAGMENTS = "btl_tcp_flags", "btl_sm_free_list_max"
@@ -91,9 +91,10 @@ def warning(environ: Mapping[str, str], *, has_several_machines: bool, shares_ma
 def _has_started() -> bool:
     """Return whether MPI is initialized, be it by mpi4py or by a compiled library."""
     is_initialized = ctypes.c_int()
-    if library := re.search(rb"/.*/libmpi\.so[.\d]*$", Path("/proc/self/maps").read_bytes(), re.MULTILINE):
+    files = (one.file for one in memory_maps("/libmpi.so"))
+    if library := next((file for file in files if re.search(r"/libmpi\.so[.\d]*$", file)), None):
         with suppress(OSError):
-            ctypes.CDLL(os.fsdecode(library[0]), os.RTLD_NOLOAD).MPI_Initialized(ctypes.byref(is_initialized))
+            ctypes.CDLL(library, os.RTLD_NOLOAD).MPI_Initialized(ctypes.byref(is_initialized))
     return bool(is_initialized)
 
 

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph.core.system.memory_maps import map_at
 from taskgraph.core.system.origin import own_work
 from taskgraph.state.objects.views import address_of, base_of
 from taskgraph.state.registry.adapter import libraries
@@ -41,11 +42,11 @@ def is_on_disk(value: object) -> bool:
 
 
 def _file_at(address: int) -> tuple[str, int] | None:
-    with own_work(), open("/proc/self/maps", errors="replace") as maps:
-        for line in maps:
-            start, _, end = line.partition(" ")[0].partition("-")
-            if address < int(end, 16):
-                _, _, offset, *_, name = line.rstrip().split(maxsplit=5)
-                is_file = name.startswith("/") and not name.startswith("/dev/") and not name.endswith(" (deleted)")
-                return (name, int(offset, 16) + address - int(start, 16)) if is_file else None
-    return None
+    with own_work():
+        found = map_at(address)
+    if found is None:
+        return None
+    is_file = (
+        found.file.startswith("/") and not found.file.startswith("/dev/") and not found.file.endswith(" (deleted)")
+    )
+    return (found.file, found.offset + address - found.start) if is_file else None

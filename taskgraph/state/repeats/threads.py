@@ -7,11 +7,11 @@ import os
 import re
 import threading
 from contextlib import suppress
-from pathlib import Path
 
+from taskgraph.core.system.memory_maps import memory_maps
 from taskgraph.core.system.origin import own_work
 
-_OPENMP = re.compile(r"/\S*/lib[gi]?omp[-.\d]\S*$", re.MULTILINE)
+_OPENMP = re.compile(r"/lib[gi]?omp[-.\d]\S*$")
 _THREAD_COUNTS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMBA_NUM_THREADS")
 
 
@@ -32,7 +32,7 @@ def _openmp_threads() -> int:
     """Return the size of the largest OpenMP pool in this process. A library may have set it, whatever the CPUs are."""
     sizes = [1]
     with own_work(), suppress(OSError):
-        for path in set(_OPENMP.findall(Path("/proc/self/maps").read_text(encoding="utf-8", errors="replace"))):
+        for path in {one.file for one in memory_maps("omp") if _OPENMP.search(one.file)}:
             with suppress(OSError, AttributeError):
                 sizes.append(ctypes.CDLL(path, os.RTLD_NOLOAD).omp_get_max_threads())
     return max(sizes)

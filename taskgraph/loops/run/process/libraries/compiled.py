@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph.core.system.memory_maps import MemoryMap, memory_maps
 from taskgraph.core.system.origin import is_library, own_work
 from taskgraph.state.objects.kinds import LOWEST_ADDRESS
 
@@ -38,18 +39,9 @@ _OURS = str(Path(__file__).resolve().parents[4])
 _DELETED = " (deleted)"
 
 
-class _Mapping(NamedTuple):
-    """A range of this process's addresses, and the file that is mapped there. Anonymous memory has an empty name."""
-
-    start: int
-    end: int
-    file: str
-
-
-def _mappings(containing: str = "") -> list[_Mapping]:
-    with own_work(), open("/proc/self/maps", encoding="utf-8", errors="surrogateescape") as lines:
-        rows = [[*line.rstrip().split(maxsplit=5), ""] for line in lines if containing in line]
-    return [_Mapping(int(row[0].partition("-")[0], 16), int(row[0].partition("-")[2], 16), row[5]) for row in rows]
+def _mappings(containing: str = "") -> list[MemoryMap]:
+    with own_work():
+        return memory_maps(containing)
 
 
 def own_files() -> dict[str, int]:
