@@ -44,7 +44,7 @@ requirements:
     - fsspec >=2024.2
     - python-xxhash >=3.4
     - cryptography >=42
-    - psutil >=5.9
+    - psutil >=6
     - pyelftools >=0.31
     - greenlet >=3.1
     - threadpoolctl >=3.5

@@ -18,6 +18,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
+
 from taskgraph.core.system.files import read_process
 from taskgraph.core.system.listing import matching
 from taskgraph.core.system.memory_maps import memory_maps
@@ -35,7 +37,7 @@ _RANK_VARIABLES = ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMIX_RANK")
 
 @dataclass(frozen=True, slots=True)
 class LeftProcess:
-    """A live process, as ``/proc`` describes it."""
+    """A live process."""
 
     pid: int
     parent: int
@@ -189,40 +191,20 @@ def _owner(name: str) -> int | None:
 
 
 def _everyone() -> Iterator[LeftProcess]:
-    for entry in os.listdir("/proc"):
-        if entry.isdigit():
-            # The process has ended meanwhile, or belongs to another user.
-            with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-                process = _read(int(entry))
-                if process is not None:
-                    yield process
-
-
-def _read(pid: int) -> LeftProcess | None:
-    """Read one process. Return None for a zombie, which has nothing left but its exit status."""
-    directory = Path("/proc", str(pid))
-    # The name is in parentheses, and may itself contain spaces and parentheses.
-    state, parent, _group, session = directory.joinpath("stat").read_text().rpartition(")")[2].split()[:4]
-    if state in "ZX":
-        return None
-    pairs = (item.partition("=") for item in _strings(directory / "environ"))
-    environ = {name: value for name, _, value in pairs}
-    rank = next((environ[name] for name in _RANK_VARIABLES if environ.get(name, "").isdigit()), None)
-    return LeftProcess(
-        pid,
-        int(parent),
-        int(session),
-        environ.get(MARKER),
-        None if rank is None else int(rank),
-        " ".join(_strings(directory / "cmdline")),
-    )
-
-
-def _strings(path: Path) -> list[str]:
-    return path.read_bytes().decode(errors="replace").rstrip("\0").split("\0")
+    for pid in psutil.pids():
+        # The process has ended meanwhile, or belongs to another user.
+        with suppress(psutil.Error, FileNotFoundError, ProcessLookupError, PermissionError):
+            process = psutil.Process(pid)
+            with process.oneshot():
+                if process.status() in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD):  # only its exit status is left
+                    continue
+                environ, parent, command = process.environ(), process.ppid(), " ".join(process.cmdline())
+            rank = next((int(environ[name]) for name in _RANK_VARIABLES if environ.get(name, "").isdigit()), None)
+            yield LeftProcess(pid, parent, os.getsid(pid), environ.get(MARKER), rank, command)
 
 
 def _open_files(pid: int) -> Iterator[str]:
+    """Yield what a process has open, or has mapped from `SHARED`. psutil would omit the directories."""
     with suppress(OSError):
         yield from (one.file for one in memory_maps(str(SHARED), pid=pid))
     with suppress(OSError):

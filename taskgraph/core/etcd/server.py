@@ -327,12 +327,11 @@ def _connect(address: str, context: ssl.SSLContext | None, timeout_s: float) -> 
 
 def _listens(pid: int, port: int) -> bool:
     """Return True if this process listens at the port."""
-    with contextlib.suppress(OSError):
-        sockets = Path(f"/proc/{pid}/net/tcp").read_text(encoding="ascii").splitlines()[1:]
-        fields = [line.split() for line in sockets]
-        listening = {f"socket:[{of[9]}]" for of in fields if of[3] == "0A" and of[1].endswith(f":{port:04X}")}
-        opened = f"/proc/{pid}/fd"
-        return any(os.readlink(f"{opened}/{number}") in listening for number in os.listdir(opened))
+    import psutil  # slow to import, and a job on one host does not need it
+
+    with contextlib.suppress(psutil.Error, OSError):
+        sockets = psutil.Process(pid).net_connections("tcp4")
+        return any(one.status == psutil.CONN_LISTEN and one.laddr.port == port for one in sockets)
     return False
 
 

@@ -2,6 +2,9 @@
 
 The kernel reuses pids, so a pid alone does not identify a process. Together with the start time from ``/proc/PID/stat``
 it does.
+
+psutil cannot take this module's place. It gives a start time by the wall clock, which may be set, and does not show that
+a process is exiting. And its import would slow the start of every rank, keeper and waiter.
 """
 
 from __future__ import annotations
@@ -180,27 +183,27 @@ def ancestors(process: Process) -> Iterator[Process]:
             yield Process(pid, _HIDDEN)
 
 
+def _all_stats() -> Iterator[tuple[Process, Stat]]:
+    for entry in os.listdir("/proc"):
+        if entry.isdigit() and (found := read_stat(int(entry))) is not None:
+            yield Process(int(entry), found.start), found
+
+
 def all_processes() -> Iterator[Process]:
     """Yield all processes of this machine that ``/proc`` shows to this user."""
-    for entry in os.listdir("/proc"):
-        if entry.isdigit() and (process := Process.of(int(entry))) is not None:
-            yield process
+    return (process for process, _ in _all_stats())
 
 
 def children(pid: int) -> Iterator[Process]:
     """Yield the children of a process that are alive."""
-    for process in all_processes():
-        found = read_stat(process.pid)
-        if found is not None and found.parent == pid and found.condition is not Condition.GONE:
-            yield process
+    return (process for process, stat in _all_stats() if stat.parent == pid and stat.condition is not Condition.GONE)
 
 
 def descendants(process: Process) -> list[Process]:
     """Return the children of a process, their children and so on. Zombies count."""
     by_parent: dict[int, list[Process]] = {}
-    for other in all_processes():
-        if (found := read_stat(other.pid)) is not None:
-            by_parent.setdefault(found.parent, []).append(other)
+    for other, stat in _all_stats():
+        by_parent.setdefault(stat.parent, []).append(other)
     family = [process]
     for member in family:
         family += by_parent.pop(member.pid, [])
@@ -224,7 +227,7 @@ def has_outlived_children(pid: int) -> bool:
         if any(stat is not None and stat.condition is not Condition.GONE for stat in known):
             return False
     found = read_stat(pid)
-    stats = [stat for one in all_processes() if (stat := read_stat(one.pid)) is not None and stat.parent == pid]
+    stats = [stat for _, stat in _all_stats() if stat.parent == pid]
     had_children = bool(stats) or (found is not None and found.reaped_faults > 0)
     return had_children and all(stat.condition is Condition.GONE for stat in stats)
 
