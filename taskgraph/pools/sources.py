@@ -25,7 +25,7 @@ import xxhash
 
 from taskgraph.core.system.file_clock import latest
 from taskgraph.core.system.invocation import temporary_directories, without_scratch
-from taskgraph.core.system.origin import possible_modules, source_files
+from taskgraph.core.system.origin import distributions_in, name_and_version, possible_modules, source_files
 from taskgraph.core.system.processes import Process
 from taskgraph.pools.messages import SourceDigests
 
@@ -142,13 +142,16 @@ def version_of(package: str) -> str:
     if package == "taskgraph" or package in sys.stdlib_module_names or not (file := _find(package, sys.path)):
         return ""
     entry = Path(file.removesuffix("/__init__.py"))
-    distributions = {path: path.stem.partition("-") for path in sorted(entry.parent.glob("*.dist-info"))}
-    for name, _, version in distributions.values():
-        if name.lower() == package.lower():
+    distributions = {}
+    with suppress(OSError):
+        distributions = {one: name_and_version(one) for one in sorted(distributions_in(str(entry.parent)))}
+    for name, version in distributions.values():
+        if name == package.lower():
             return version
-    for path, (_, _, version) in distributions.items():  # `importlib.metadata` takes seconds to parse these lists
+    row = os.fsencode(f"\n{os.path.relpath(file, entry.parent)},")
+    for folder, (_, version) in distributions.items():  # `importlib.metadata` takes seconds to parse these lists
         with suppress(OSError):
-            if os.fsencode(f"\n{os.path.relpath(file, entry.parent)},") in b"\n" + (path / "RECORD").read_bytes():
+            if row in b"\n" + (entry.parent / folder / "RECORD").read_bytes():
                 return version
     return ""
 

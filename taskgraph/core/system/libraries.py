@@ -18,7 +18,7 @@ import xxhash
 
 from taskgraph.core.system.fingerprints import digest_of_file
 from taskgraph.core.system.invocation import with_scratch, without_scratch
-from taskgraph.core.system.origin import is_of_program, own_work
+from taskgraph.core.system.origin import distributions_in, is_of_program, own_work
 
 
 def imported_libraries(known: Container[str] = ()) -> dict[str, tuple[str, str]]:
@@ -57,6 +57,6 @@ def _build(file: str) -> str:
 
 @cache
 def _distributions(site: str) -> list[str]:
-    with own_work(), suppress(OSError):
-        return sorted(name for name in os.listdir(site) if name.endswith(".dist-info"))
+    with suppress(OSError):
+        return sorted(distributions_in(site))
     return []

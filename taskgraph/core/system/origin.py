@@ -175,6 +175,21 @@ def is_of_installed_library(file: str) -> bool:
     return is_installed(file) and not is_of_program(package)
 
 
+def distributions_in(directory: str, endings: tuple[str, ...] = (".dist-info",)) -> list[str]:
+    """Return the names of the metadata folders in a directory, such as ``numpy-2.1.0.dist-info``. Raises `OSError`.
+
+    Every rank asks at its start. `importlib.metadata` takes over 10 ms to import, and 1 ms to tell each version.
+    """
+    with own_work():
+        return [name for name in os.listdir(directory) if name.lower().endswith(endings)]
+
+
+def name_and_version(distribution: str) -> tuple[str, str]:
+    """Return the name in lower case and the version of one of `distributions_in`."""
+    name, _, version = distribution.removesuffix(".dist-info").partition("-")
+    return name.lower(), version
+
+
 @lru_cache(10_000)
 def is_library(file: str) -> bool:
     """Tell whether a file was installed. ``pip install --target`` leaves `.dist-info` beside a package."""
@@ -191,7 +206,7 @@ def is_library(file: str) -> bool:
         # A namespace package has no ``__init__.py``.
         above = [] if directory in sys.path else [one for one in sys.path[1:] if directory.startswith(f"{one}/")]
         places = [directory, *filter(None, above)]
-        return any(name.endswith(".dist-info") for place in places for name in os.listdir(place))
+        return any(map(distributions_in, places))
     return False
 
 
@@ -202,8 +217,10 @@ def _installed_from_sources(site: str) -> frozenset[str]:
     A package with compiled code does not count. It may be a library that was built here.
     """
     found: set[str] = set()
-    with own_work():
-        paths = list(Path(site).glob("*.dist-info/direct_url.json"))
+    paths: list[Path] = []
+    with own_work(), suppress(OSError):
+        records = (f"{site}/{name}/direct_url.json" for name in distributions_in(site))
+        paths = [Path(record) for record in records if os.path.exists(record)]
     for path in paths:
         with own_work(), suppress(OSError, ValueError, KeyError):
             origin = json.loads(path.read_text(encoding="utf-8"))

@@ -14,7 +14,7 @@ from pathlib import Path
 from taskgraph.config import PREFIX
 from taskgraph.core.system.invocation import temporary_directories, with_moves
 from taskgraph.core.system.launcher import LAUNCHERS_OWN
-from taskgraph.core.system.origin import is_of_program, own_work
+from taskgraph.core.system.origin import distributions_in, is_of_program, name_and_version, own_work
 
 _SET_BY_SYSTEMS = (
     *LAUNCHERS_OWN, PREFIX, "SLURM", "PBS_", "LSB_", "SGE_", "FLUX_", "PALS_", "JOB_", "KUBERNETES_",
@@ -68,9 +68,8 @@ def _installed_beside(file: str) -> Mapping[str, str]:
 
 @cache
 def _installed_in(directory: str) -> Mapping[str, str]:
-    with own_work(), suppress(OSError):
-        names = (re.fullmatch(r"([^-]+)-(.+)\.dist-info", name) for name in os.listdir(directory))
-        return {one[1].lower(): one[2] for one in names if one}
+    with suppress(OSError):
+        return {name: version for name, version in map(name_and_version, distributions_in(directory)) if version}
     return {}
 
 

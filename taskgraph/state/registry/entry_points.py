@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
 from importlib.machinery import PathFinder
+
+from taskgraph.core.system.origin import distributions_in
 
 
 def entry_points_of(group: str) -> list[tuple[str, str]]:
@@ -29,15 +32,11 @@ def _may_have(group: str) -> bool:
 
 def _place_may_have(place: str, group: bytes) -> bool:
     try:
-        names = os.listdir(place)
+        names = distributions_in(place, (".dist-info", "egg-info"))
     except OSError:
         return os.path.isfile(place)  # a zip file
     for name in names:
-        if name.lower().endswith((".dist-info", "egg-info")):
-            try:
-                with open(os.path.join(place, name, "entry_points.txt"), "rb") as file:
-                    if group in file.read():
-                        return True
-            except OSError:
-                continue
+        with suppress(OSError), open(os.path.join(place, name, "entry_points.txt"), "rb") as file:
+            if group in file.read():
+                return True
     return False
