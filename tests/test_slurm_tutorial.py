@@ -31,7 +31,6 @@ cd {directory}
 case "$*" in
     "requeue Incomplete "*) grep -q RUNNING state && echo "$3" >> requeued; true;;
     requeue*) echo "$2" >> requeued;;
-    *hostnames*) echo {host};;
     *"show node"*) echo NodeName={host} NodeAddr=127.0.0.1;;
     *"show job"*) echo JobState=$(cat state) Reason=None Requeue=1 BatchHost={host} NodeList={host};;
 esac

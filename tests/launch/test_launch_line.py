@@ -281,14 +281,13 @@ def test_slurm_is_asked_about_one_task_of_an_array_and_queues_only_that_again(tm
     """The last task that starts has the id of the whole array."""
     scontrol = tmp_path / "scontrol"
     scontrol.write_text(
-        f'#!/bin/sh\necho "$*" >> {tmp_path}/asked\n'
-        'case "$*" in *hostnames*) echo n2;; *) echo JobState=RUNNING Requeue=1 BatchHost=n1 NodeList=n2;; esac\n'
+        f'#!/bin/sh\necho "$*" >> {tmp_path}/asked\necho JobState=RUNNING Requeue=1 BatchHost=n1 NodeList=n2\n'
     )
     scontrol.chmod(0o755)
     environ = {"PATH": str(tmp_path), "SLURM_JOB_ID": "40", "SLURM_JOB_NODELIST": "n2", **array}
     assert slurm.allocation(environ).job == job
     assert slurm.requeue_deserted(environ)
-    asked = {line for line in (tmp_path / "asked").read_text().splitlines() if "hostnames" not in line}
+    asked = set((tmp_path / "asked").read_text().splitlines())
     assert asked == {f"-o show job {job}", f"requeue Incomplete {job}"}
 
 

@@ -33,6 +33,7 @@ _KILL_WAIT_S = 30
 _LIVES = ("RUNNING", "SUSPENDED", "STOPPED", "CONFIGURING", "RESIZING", "SIGNALING", "STAGE_OUT")
 _ENDED_BY_SLURM = ("TimeLimit", "NodeDown")
 _COUNTS = re.compile(r"(\d+)(?:\(x(\d+)\))?")
+_RANGES = re.compile(r"\d+(-\d+)?(,\d+(-\d+)?)*")
 _TEXTS_OF_USER = re.compile(r"\sJobName=.*?(?=\sUserId=\S+ GroupId=)|\s(?:Command|SubmitLine|Comment)=.*", re.DOTALL)
 
 
@@ -66,13 +67,12 @@ def allocation(environ: Mapping[str, str]) -> Allocation | None:
     Raises
     ------
     UsageError
-        ``scontrol`` does not list the hosts.
+        Slurm's variables cannot be read.
     """
     nodes = environ.get("SLURM_JOB_NODELIST")
     if not nodes or not environ.get("SLURM_JOB_ID", "").isdigit():
         return None
-    has_scontrol = shutil.which("scontrol", path=environ.get("PATH"))  # a container has only Slurm's variables
-    hosts = _ask(["scontrol", "show", "hostnames", nodes], environ).split() if has_scontrol else expand_hosts(nodes)
+    hosts = expand_hosts(nodes)
     counts = expand_counts(environ.get("SLURM_TASKS_PER_NODE") or environ.get("SLURM_JOB_CPUS_PER_NODE") or "1")
     counts = (counts + counts[-1:] * len(hosts))[: len(hosts)]
     cores = environ.get("SLURM_CPUS_ON_NODE", "")
@@ -107,7 +107,15 @@ def job_id(environ: Mapping[str, str]) -> str:
 
 
 def expand_hosts(text: str) -> list[str]:
-    """Parse Slurm's list of hosts, such as ``gpu[08-10,12],login``."""
+    """Parse Slurm's list of hosts, such as ``gpu[08-10,12],login``.
+
+    ``scontrol show hostnames`` does the same, but a container has only Slurm's variables.
+
+    Raises
+    ------
+    UsageError
+        The text does not have this form.
+    """
     hosts: list[str] = []
     for pattern in re.findall(r"(?:[^,\[]|\[[^\]]*\])+", text):
         pieces = re.split(r"\[([^\]]*)\]", pattern)
@@ -117,6 +125,8 @@ def expand_hosts(text: str) -> list[str]:
 
 
 def _numbers(ranges: str) -> list[str]:
+    if not _RANGES.fullmatch(ranges):
+        raise UsageError(f"[{ranges}] in Slurm's list of hosts cannot be read: expected something like [08-10,12]")
     ends = (one.split("-") for one in ranges.split(","))
     return [str(number).zfill(len(one[0])) for one in ends for number in range(int(one[0]), int(one[-1]) + 1)]
 
@@ -165,7 +175,7 @@ def expand_counts(text: str) -> list[int]:
 def live_hosts(hosts: Sequence[str], environ: Mapping[str, str]) -> tuple[str, ...]:
     """Return the hosts that still belong to the job, and whose slurmd accepts a connection within 3 s."""
     with suppress(UsageError, KeyError):
-        if ours := _ask(["scontrol", "show", "hostnames", _fields(environ)["NodeList"]], environ).split():
+        if ours := expand_hosts(_fields(environ)["NodeList"]):
             hosts = [host for host in hosts if host in ours]
     lost = lost_hosts(hosts, environ)
     return tuple(host for host in hosts if host not in lost)
@@ -242,7 +252,7 @@ def batch_state(environ: Mapping[str, str]) -> BatchState:
         fields = _fields(environ)
         if fields.get("JobState") not in _LIVES or _is_queued_again(fields, environ):
             return BatchState.OVER
-        hosts = _ask(["scontrol", "show", "hostnames", fields.get("NodeList", "")], environ).split()
+        hosts = expand_hosts(fields.get("NodeList", ""))
     except UsageError as error:  # an invalid id: the job ended long ago
         return BatchState.OVER if "Invalid job id" in str(error) else BatchState.RUNS
     return BatchState.DESERTED if hosts and fields.get("BatchHost", hosts[0]) not in hosts else BatchState.RUNS

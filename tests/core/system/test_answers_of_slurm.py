@@ -35,6 +35,11 @@ def test_the_error_file_is_found_although_slurm_leaves_it_blank_or_unexpanded(er
     assert fnmatch.filter([file, file.replace("42", "43"), "/out"], pattern) == [file]
 
 
+def test_a_malformed_list_of_hosts_is_refused():
+    with pytest.raises(UsageError, match="list of hosts cannot be read"):
+        slurm.allocation(JOB | {"SLURM_JOB_NODELIST": "n[a-b]"})
+
+
 def test_no_answer_does_not_mean_that_the_job_is_ending(without_answer):
     with pytest.raises(UsageError):
         slurm.is_ending(without_answer)
