@@ -3,8 +3,8 @@
 The kernel reuses pids, so a pid alone does not identify a process. Together with the start time from ``/proc/PID/stat``
 it does.
 
-psutil cannot take this module's place. It gives a start time by the wall clock, which may be set, and does not show that
-a process is exiting. And its import would slow the start of every rank, keeper and waiter.
+psutil cannot take this module's place. It gives a start time by the wall clock, which may be set, and does not show
+that a process is exiting. And its import would slow the start of every rank, keeper and waiter.
 """
 
 from __future__ import annotations
