@@ -57,7 +57,7 @@ from taskgraph.core.protocol.history import History
 from taskgraph.core.protocol.inventory import NO_END, CommitPoint
 from taskgraph.core.protocol.on_disk import longest_interval_s
 from taskgraph.core.protocol.snapshot_plan import Vote
-from taskgraph.core.protocol.stopping import Amend, Locate, Stop, as_it_is, epoch_at
+from taskgraph.core.protocol.stopping import Amend, Locate, Stop, Stopped, as_it_is, cause_of, epoch_at
 from taskgraph.errors import CheckpointError, CoordinatorError
 from taskgraph.ids import Epoch, Generation
 
@@ -307,14 +307,14 @@ class CheckpointRounds:
                 self._term.save = report
                 self._shut_gate()
         elif self._stopping is None:
-            log.info("rank=%d was asked to stop the job: %s", report.rank, report.why)
+            log.info("rank=%d was asked to stop the job: %s", report.rank, cause_of(report))
             config = self._config
             self._begin_stop(Stop(report, self._clock(), config.stop_timeout_s, self.locate, self._amend, config.needs))
         elif (ending := self._stopping.stop.hear(report, self._clock(), self.catalog.newest)) is not None:
             self.wishes.ask_end(ending)
 
-    def _amend(self, ending: Ending, boundary: Epoch) -> Ending:
-        return self.wishes.amend(ending, boundary)  # a signal may come before the program has set it
+    def _amend(self, stopped: Stopped) -> Stopped:
+        return self.wishes.amend(stopped)  # a signal may come before the program has set it
 
     def _begin_stop(self, stop: Stop) -> None:
         decision, ask_end = self._term.decision, self.wishes.ask_end

@@ -163,8 +163,8 @@ class SingleProcessCheckpoints(NoSnapshots):
         raise JobEnded(stop.ending(newest) if newest else stop.ending_without_checkpoint(why, self._catalog.newest))
 
     def _begin_stop(self, request: StopRequested) -> stopping.Stop:
-        def amend(ending: Ending, boundary: Epoch) -> Ending:
-            return self._amend(ending, boundary)  # a signal may come before the program has set it
+        def amend(stopped: stopping.Stopped) -> stopping.Stopped:
+            return self._amend(stopped)  # a signal may come before the program has set it
 
         return stopping.Stop(
             request, self._clock(), self._config.stop_timeout_s, self._locate, amend, self._config.needs

@@ -20,6 +20,7 @@ from __future__ import annotations
 import math
 import signal
 from collections.abc import Callable
+from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple, TypeAlias
 
@@ -38,6 +39,7 @@ TERM_S = 15.0
 CALL_CUT_SHORT = (
     "the stop can wait no longer for a call of on_commit or committed on rank %s, so the next run repeats that call"
 )
+SAME_COMMAND = "the same command"
 _DAMAGE = ", which may have ended its subprocesses too, so the work since its last snapshot is discarded"
 
 Locate: TypeAlias = Callable[[Epoch], str | None]
@@ -65,7 +67,12 @@ def after_signal(rank: Rank, number: signal.Signals, count: int, *, is_damaged: 
     why = f"it received {number.name}"
     if not is_damaged:
         return StopRequested(rank, why, count, wait_after(number))
-    return StopRequested(rank, why + _DAMAGE, count, wait_s=0.0, is_damaged=True)
+    return StopRequested(rank, why, count, wait_s=0.0, is_damaged=True)
+
+
+def cause_of(request: StopRequested) -> str:
+    """Return why a rank was asked to stop, and what that has cost."""
+    return request.why + _DAMAGE if request.is_damaged else request.why
 
 
 def for_next_job(request: StopRequested) -> StopRequested:
@@ -73,7 +80,7 @@ def for_next_job(request: StopRequested) -> StopRequested:
 
     That job is not damaged (rule 6), because its subprocesses did not exist when the signal arrived.
     """
-    return StopRequested(request.rank, request.why.removesuffix(_DAMAGE), wait_s=request.wait_s)
+    return StopRequested(request.rank, request.why, wait_s=request.wait_s)
 
 
 class StopAction(Enum):
@@ -96,18 +103,50 @@ class StopOrder(NamedTuple):
     news: str | None = None
 
 
-Amend: TypeAlias = Callable[[Ending, Epoch], Ending]
-"""A hook that adjusts the ending of a job that stops early, given the default ending and the checkpoint's boundary."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stopped:
+    """How a job ends that stops with a checkpoint, before that is put into one message.
+
+    Attributes
+    ----------
+    boundary
+        The boundary of the checkpoint.
+    outcome
+        What has happened, without the advice on how to resume.
+    resumes_at
+        Where `command` would resume. If it is empty, the message gives no such advice.
+    status, lost
+        As in `Ending`.
+    """
+
+    boundary: Epoch
+    outcome: str
+    resumes_at: str = ""
+    command: str = SAME_COMMAND
+    status: int = STOPPED_EARLY
+    lost: bool = False
+
+    def as_failure(self, outcome: str, *, lost: bool = False) -> Stopped:
+        """Return a failure in place of this stop. It does not advise to resume."""
+        return Stopped(boundary=self.boundary, outcome=outcome, status=1, lost=lost)
+
+    def ending(self) -> Ending:
+        """Return the ending of the job."""
+        return Ending(status=self.status, message=self.outcome + _advice(self.resumes_at, self.command), lost=self.lost)
+
+
+Amend: TypeAlias = Callable[[Stopped], Stopped]
+"""A hook that adjusts the ending of a job that stops early."""
 
 
 def in_turn(first: Amend, second: Amend) -> Amend:
     """Return a function that applies two amendments."""
-    return lambda ending, boundary: second(first(ending, boundary), boundary)
+    return lambda stopped: second(first(stopped))
 
 
-def as_it_is(ending: Ending, boundary: Epoch) -> Ending:
-    """Return `ending` unchanged. This is the default `Amend` hook."""
-    return ending
+def as_it_is(stopped: Stopped) -> Stopped:
+    """Return `stopped` unchanged. This is the default `Amend` hook."""
+    return stopped
 
 
 class Stop:
@@ -161,7 +200,7 @@ class Stop:
         if request.is_damaged and not self._is_damaged:
             self.request, self._is_damaged = request, True
         self.deadline = min(self.deadline, now if self.is_repeated else now + request.wait_s)
-        return self.ending_without_checkpoint(request.why, newest) if self.has_failed else None
+        return self.ending_without_checkpoint(cause_of(request), newest) if self.has_failed else None
 
     def decide(self, boundary: Epoch, newest: Name | None, now: float, *, is_there: bool) -> StopOrder:
         """Return what to do next, given the last `boundary` that the job has reached and its `newest` checkpoint.
@@ -172,7 +211,7 @@ class Stop:
             Whether the program is waiting at `boundary`. If not, it is running the following epoch.
         """
         if self._is_damaged and (self.has_failed or self._locate(boundary) is None):
-            return StopOrder(StopAction.END, self.ending_without_checkpoint(self.request.why, newest))
+            return StopOrder(StopAction.END, self.ending_without_checkpoint(cause_of(self.request), newest))
         if self._locate(boundary) is None:
             if self.is_repeated:
                 ending = Ending(status=1, message="the job was asked to stop a second time, and has no state to save")
@@ -199,15 +238,18 @@ class Stop:
                 f"{self._told}, but the function has not reached a loop over comm.steps, so it has no state to save. "
                 "It will stop at its first step; another signal ends it now. A loop over range is not protected"
             )
+        saved, resumes_at = _saved(newest, self._locate)
         return (
-            f"{self._told}; {_saved(newest, self._locate)}. The job will wait up to {max(self.deadline - now, 0):.0f} "
+            f"{self._told}; {saved}{_advice(resumes_at)}. The job will wait up to {max(self.deadline - now, 0):.0f} "
             "s to save a later state; another signal ends it now"
         )
 
     def ending(self, checkpoint: Name) -> Ending:
         """Return the ending of a job that stops with `checkpoint`."""
-        usual = Ending(status=STOPPED_EARLY, message=f"{self._told}; {_saved(checkpoint, self._locate)}")
-        return self._amend(usual, checkpoint.boundary)
+        saved, resumes_at = _saved(checkpoint, self._locate)
+        outcome = f"{self._told}; {saved}"
+        usual = Stopped(boundary=checkpoint.boundary, outcome=outcome, resumes_at=resumes_at)
+        return self._amend(usual).ending()
 
     def ending_without_checkpoint(self, why: str, newest: Name | None) -> Ending:
         """Return the ending of a job that has to stop although its latest state cannot be written."""
@@ -221,12 +263,12 @@ class Stop:
         if newest is not None:
             return self.decide(newest.boundary, newest, now, is_there=False)
         if self.is_repeated or self._is_damaged:
-            return StopOrder(StopAction.END, self.ending_without_checkpoint(self.request.why, None))
+            return StopOrder(StopAction.END, self.ending_without_checkpoint(cause_of(self.request), None))
         return StopOrder(StopAction.WAIT)
 
     @property
     def _told(self) -> str:
-        return f"rank {self.request.rank} was asked to stop the job: {self.request.why}"
+        return f"rank {self.request.rank} was asked to stop the job: {cause_of(self.request)}"
 
 
 NO_STEP = "the start of its loop"
@@ -237,16 +279,21 @@ class Unrestorable(str):
     """Marks the result of a `Locate` function if a trial restore of the state at that boundary has failed."""
 
 
-def _saved(checkpoint: Name, locate: Locate) -> str:
+def _saved(checkpoint: Name, locate: Locate) -> tuple[str, str]:
+    """Return what a checkpoint has saved, and where the next run resumes if that is worth advising."""
     if (where := locate(checkpoint.boundary)) == NO_STEP:
-        return f"no step was saved, so the next run begins at {where}"
+        return f"no step was saved, so the next run begins at {where}", ""
     if isinstance(where, Unrestorable):
-        return f"the checkpoint at {where} was written, but the job is NOT PROTECTED, and a resume from it may fail"
-    return f"the checkpoint is complete; run the same command to resume at {where}"
+        return f"the checkpoint at {where} was written, but the job is NOT PROTECTED, and a resume from it may fail", ""
+    return "the checkpoint is complete", str(where)
+
+
+def _advice(resumes_at: str, command: str = SAME_COMMAND) -> str:
+    return f"; run {command} to resume at {resumes_at}" if resumes_at else ""
 
 
 def saved_before_error(checkpoint: Name, locate: Locate) -> str:
     """Return a note for the user on the `checkpoint` that a job wrote before it ended with an error."""
-    where = locate(checkpoint.boundary)
-    work = "" if where == NO_STEP or isinstance(where, Unrestorable) else "the work so far is saved: "
-    return f"{work}{_saved(checkpoint, locate)}. To keep that work after an edit, pass resume='changed'"
+    saved, resumes_at = _saved(checkpoint, locate)
+    work = "the work so far is saved: " if resumes_at else ""
+    return f"{work}{saved}{_advice(resumes_at)}. To keep that work after an edit, pass resume='changed'"

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 from contextlib import closing
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -23,6 +22,7 @@ from taskgraph.core.engine.site import ROOT
 from taskgraph.core.engine.worker.worker import Worker
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.ending import Ending, JobEnded
+from taskgraph.core.protocol.stopping import Stopped
 from taskgraph.core.protocol.strides import stride_length
 from taskgraph.core.rank import exit
 from taskgraph.core.rank.admission import Admission
@@ -41,7 +41,6 @@ from taskgraph.core.system.transport import Handlers, Transport
 from taskgraph.core.system.waiter import fork as waiter
 from taskgraph.core.tasks.codec import Codec
 from taskgraph.garbage import while_importing
-from taskgraph.ids import Epoch
 
 if TYPE_CHECKING:
     from taskgraph.core.checkpoints.task_files import TaskFiles
@@ -84,7 +83,7 @@ def run_job(start: RankStart) -> int:
         return _leave(start, ending, worker, background)
 
 
-def _unless_torn_down(background: BackgroundThreads, is_supervised: bool, ending: Ending, boundary: Epoch) -> Ending:
+def _unless_torn_down(background: BackgroundThreads, is_supervised: bool, stopped: Stopped) -> Stopped:
     """Turn a stop into a failure if the job's own launcher has caused it. A supervisor then relaunches the job.
 
     A launcher that does not tolerate a death sends SIGTERM to the other ranks. Slurm 26.05 does so after ``MPI_Abort``
@@ -92,9 +91,9 @@ def _unless_torn_down(background: BackgroundThreads, is_supervised: bool, ending
     a batch script would requeue a failing program forever. If the user has asked for a stop too, a supervisor has
     received that signal itself.
     """
-    if not background.has_lost or waiter.outlives_ranks() or not (is_supervised or "SIGTERM" in ending.message):
-        return ending
-    return replace(ending, status=1, message="the launcher has ended the other ranks after a death", lost=True)
+    if not background.has_lost or waiter.outlives_ranks() or not (is_supervised or "SIGTERM" in stopped.outcome):
+        return stopped
+    return stopped.as_failure("the launcher has ended the other ranks after a death", lost=True)
 
 
 def _checkpointing(start: RankStart, shared: Shared, gate: Gate) -> tuple[TaskFiles | None, CheckpointThread | None]:

@@ -19,9 +19,10 @@ from taskgraph.core.definition import Conclude, JobDefinition
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.checkpoint_requests import Requests
 from taskgraph.core.protocol.checkpoints import Manifest, Name
-from taskgraph.core.protocol.ending import STOPPED_EARLY, Ending
+from taskgraph.core.protocol.ending import STOPPED_EARLY
 from taskgraph.core.protocol.job_facts import JobFacts, JobNote
 from taskgraph.core.protocol.paths import listed
+from taskgraph.core.protocol.stopping import SAME_COMMAND, Stopped
 from taskgraph.core.snapshots.log_file import CsvLog
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.stored import file_notes, wording
@@ -37,7 +38,6 @@ from taskgraph.core.system import invocation
 from taskgraph.core.system.file_use import FILE_USE, names_in
 from taskgraph.core.system.fingerprints import ABSENT, fingerprints_of, stamp_of
 from taskgraph.errors import TaskgraphError
-from taskgraph.ids import Epoch
 from taskgraph.texts import without_login
 
 log = logging.getLogger(__name__)
@@ -46,10 +46,9 @@ _MISSING = "missing"
 """The name of the note with `JobNote.missing`."""
 
 
-def _without_never(ending: Ending, boundary: Epoch) -> Ending:
+def _without_never(stopped: Stopped) -> Stopped:
     """Correct the advice of a stop for a job with ``resume="never"``, whose unchanged command would start over."""
-    advice = "run the same command"
-    return replace(ending, message=ending.message.replace(advice, f"{advice} without resume='never'"))
+    return replace(stopped, command=f"{SAME_COMMAND} without resume='never'")
 
 
 class StoredRun:
@@ -280,7 +279,6 @@ class StoredRun:
         else:
             put()
 
-    def _as_failure(self, ending: Ending, boundary: Epoch) -> Ending:
+    def _as_failure(self, stopped: Stopped) -> Stopped:
         """Turn a stop into a failure, so that neither a requeue nor the user's loop repeats the command in vain."""
-        saved = ending.message.partition("; run the same command")[0]
-        return replace(ending, status=1, message=f"{saved}. {self._why_stalled}")
+        return stopped.as_failure(f"{stopped.outcome}. {self._why_stalled}")

@@ -25,8 +25,7 @@ from taskgraph.core.engine.site import conclude
 from taskgraph.core.engine.worker.job_warnings import report_pace
 from taskgraph.core.protocol.checkpoint_requests import Requests
 from taskgraph.core.protocol.checkpoints import Manifest
-from taskgraph.core.protocol.ending import Ending
-from taskgraph.core.protocol.stopping import Unrestorable
+from taskgraph.core.protocol.stopping import Stopped, Unrestorable
 from taskgraph.core.protocol.summary import Summary
 from taskgraph.core.protocol.verdict import Unseen
 from taskgraph.core.rank.exit import exit_without_mpi, status_of_program
@@ -605,8 +604,8 @@ class Session:
 
     # ---- for the engine ----
 
-    def _amend_stop(self, ending: Ending, boundary: Epoch) -> Ending:
-        return self.member.amend_stop(ending, boundary, next(iter(self.verdict.brief()), None))
+    def _amend_stop(self, stopped: Stopped) -> Stopped:
+        return self.member.amend_stop(stopped, next(iter(self.verdict.brief()), None))
 
     def _load(self, parts: Sequence[Stored], from_file: bool) -> None:
         self.state.load(parts, self.job.config, self.meetings.rank, from_file=from_file)

@@ -25,8 +25,8 @@ import math
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.pacing import LossLimit, Pace
+from taskgraph.core.protocol.stopping import Stopped
 from taskgraph.ids import Epoch, Rank
 from taskgraph.loops.steps import steps_actions as do
 from taskgraph.loops.steps.loop_stride import Stride
@@ -330,13 +330,13 @@ class StepsMember:
         self.phase = StepsPhase.FINISHING
         return [do.FlushFiles(), do.Meet(AT_THE_END, do.StepsVote())]
 
-    def amend_stop(self, ending: Ending, boundary: Epoch, reason: str | None) -> Ending:
+    def amend_stop(self, stopped: Stopped, reason: str | None) -> Stopped:
         """Return how a job ends that is stopped at a boundary. Any thread may call this.
 
         A job that cannot be saved, and has saved no step in this launch, fails. Otherwise it would ask to be queued
         again, and repeat the same steps forever.
         """
-        if not self._failures or boundary > self._first_boundary:
-            return ending
+        if not self._failures or stopped.boundary > self._first_boundary:
+            return stopped
         message = "NOT PROTECTED: the job was asked to stop, but could not save any of its steps"
-        return Ending(status=1, message=f"{message}: {reason}" if reason else message)
+        return stopped.as_failure(f"{message}: {reason}" if reason else message)

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from taskgraph.core.protocol.ending import Ending
+from taskgraph.core.protocol.stopping import Stopped
 from taskgraph.loops.steps import steps_actions as do
 from taskgraph.loops.steps.loop_stride import Stride
 from taskgraph.loops.steps.steps_actions import Heard, LocalView, NextStep, StepsVote
@@ -302,11 +302,12 @@ def test_only_repeated_failures_are_a_gap_in_the_protection():
 
 
 def test_a_stop_fails_if_no_step_can_be_saved():
-    member, stopped = StepsMember(0, StepsOptions()), Ending(status=75, message="stopped")
-    assert member.amend_stop(stopped, 1, None) is stopped
+    member = StepsMember(0, StepsOptions())
+    first, later = (Stopped(boundary=at, outcome="stopped") for at in (1, 2))
+    assert member.amend_stop(first, None) is first
     boundary(member, has_failed=True)
-    assert member.amend_stop(stopped, 1, "x is a socket").status == 1
-    assert member.amend_stop(stopped, 2, "x is a socket") is stopped
+    assert member.amend_stop(first, "x is a socket").status == 1
+    assert member.amend_stop(later, "x is a socket") is later
 
 
 @given(st.integers(0, 2), st.booleans(), st.booleans(), st.booleans())
