@@ -8,7 +8,7 @@ replicated objects are stored apart, and the pickle refers to them by name.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from numbers import Number
 from types import FrameType, GeneratorType, ModuleType
 
@@ -18,12 +18,11 @@ from taskgraph.core.snapshots.samples import Sample
 from taskgraph.core.tasks.context import Context
 from taskgraph.core.tasks.framework import Framework, ObjectParts, SavedObjects, Stored
 from taskgraph.core.tasks.task import Task
-from taskgraph.errors import UsageError
-from taskgraph.graph.wording import for_graph
+from taskgraph.graph.wording import explained
 from taskgraph.state.finding.digest import checksum
 from taskgraph.state.finding.entries import Entry, Shortcuts, Slot, digest_of_registered, entries_of, is_within_library
 from taskgraph.state.finding.outside import Outside
-from taskgraph.state.finding.walk import Refused, Rules, Unkeepable, walk
+from taskgraph.state.finding.walk import Refused, Rules, walk
 from taskgraph.state.objects.kinds import BASE, is_data
 from taskgraph.state.objects.packed import Large, Packed, Places, from_parts
 from taskgraph.state.objects.shared import in_memory_of
@@ -253,12 +252,8 @@ class ProtectedObjects(SavedObjects):
         with self._explained():
             self._state.from_parts(parts)
 
-    @contextmanager
-    def _explained(self) -> Iterator[None]:
-        try:
-            yield
-        except Unkeepable as error:
-            raise UsageError(f"task {self._task_id} cannot protect its objects: {for_graph(str(error))}") from error
+    def _explained(self) -> AbstractContextManager[None]:
+        return explained(f"task {self._task_id} cannot protect its objects")
 
 
 def samples_among(entries: Mapping[str, Entry]) -> dict[str, Sample]:

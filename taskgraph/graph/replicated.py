@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Container, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import cast
 
@@ -19,10 +19,9 @@ from taskgraph.core.tasks.task import Task
 from taskgraph.errors import UsageError
 from taskgraph.graph.objects import ObjectState, comparable_digests
 from taskgraph.graph.random_streams import call_apart, call_seeded, seed_of
-from taskgraph.graph.wording import for_graph, gap_for_graph
+from taskgraph.graph.wording import explained, gap_for_graph
 from taskgraph.ids import Epoch, ReplicatedId, TaskId
 from taskgraph.state.finding.entries import Missing, assign
-from taskgraph.state.finding.walk import Unkeepable
 from taskgraph.state.objects.kinds import is_data
 from taskgraph.state.registry.attributes import ATOMS, attributes_of
 from taskgraph.state.registry.gaps import Gap
@@ -94,7 +93,8 @@ class ReplicatedObject(ReplicatedState):
         self.saved: ObjectParts | None = None
         self._is_restored, self._is_edited = False, is_edited
         self.last_update: tuple[Epoch, int] | None = None
-        self._gaps = list(map(gap_for_graph, self._state.gaps()))
+        with self._explained():
+            self._gaps = list(map(gap_for_graph, self._state.gaps()))
         entries = self._state.entries()
         self.built = comparable_digests(entries)
         self.expected: dict[str, int] | None = {path: entry.digest for path, entry in entries.items()}
@@ -236,13 +236,8 @@ class ReplicatedObject(ReplicatedState):
             (merge := Merge(state, Start.decode(start))).restore(state.packed(parts), may_rename=True)
             self.conflicts = merge.conflicts
 
-    @contextmanager
-    def _explained(self) -> Iterator[None]:
-        try:
-            yield
-        except Unkeepable as error:
-            why = for_graph(str(error))
-            raise UsageError(f"the replicated state {self.id.name!r} cannot be protected: {why}") from error
+    def _explained(self) -> AbstractContextManager[None]:
+        return explained(f"the replicated state {self.id.name!r} cannot be protected")
 
 
 def replicated_of(framework: Framework) -> list[ReplicatedObject]:

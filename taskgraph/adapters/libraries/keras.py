@@ -10,6 +10,7 @@ from typing import Any
 
 from taskgraph.adapters import declare, declare_parts, instances_of, require, without_drawing, wrap, wrapped
 from taskgraph.errors import UsageError
+from taskgraph.state.registry.words import words
 from taskgraph.state.saving.register import Marker, register, scratch
 
 _keras = sys.modules["keras"]
@@ -21,7 +22,8 @@ def _values(variables: Sequence[Any]) -> list[Any]:
 
 def _assign(variables: Sequence[Any], values: Sequence[Any]) -> None:
     if len(variables) != len(values):
-        raise UsageError(f"it has {len(variables)} variables, but {len(values)} were saved: build it before the loop")
+        when = words().before_the_loop
+        raise UsageError(f"it has {len(variables)} variables, but {len(values)} were saved: build it {when}")
     for variable, value in zip(variables, values, strict=True):
         variable.assign(value)
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from taskgraph.adapters import CannotCopy, Kind, Reduced, declare, imported, is_of_program, own_work
+from taskgraph.state.registry.words import words
 
 _SHARED = re.compile(rb"\b(Write|Read|Iwrite|Iread|Seek)_(ordered|shared)")
 
@@ -20,7 +21,10 @@ _SHARED = re.compile(rb"\b(Write|Read|Iwrite|Iread|Seek)_(ordered|shared)")
 def _refuse_active(request: Any) -> None:
     is_persistent = type(request).__name__ == "Prequest"
     if request and not (is_persistent and request.Get_status()):
-        raise CannotCopy("a message is still in flight at the end of a step: wait for this request within its step")
+        raise CannotCopy(
+            f"a message is still in flight at the end of {words().a_step}: wait for this request within its "
+            f"{words().step}"
+        )
 
 
 class _Request(Kind):

@@ -15,6 +15,7 @@ import xxhash
 
 from taskgraph.adapters import Checked, Kind, Numbers, Reduced, declare, declare_package
 from taskgraph.errors import UsageError
+from taskgraph.state.registry.words import words
 
 pandas: Any = import_module("pandas")
 
@@ -125,7 +126,7 @@ def skip_rows(reader: Any, rows: int) -> None:
         try:
             reader.get_chunk(min(reader.chunksize or _ROWS, rows - reader._currow))
         except StopIteration:
-            raise UsageError("a table that the loop reads in chunks has fewer rows than before") from None
+            raise UsageError(f"a table that {words().the_loop} reads in chunks has fewer rows than before") from None
 
 
 class _TableToRead(Kind):

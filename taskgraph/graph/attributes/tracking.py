@@ -22,12 +22,13 @@ from taskgraph.graph.attributes import pickles
 from taskgraph.graph.attributes.merge import Named, is_of_process, named_in, with_named
 from taskgraph.graph.attributes.process import ProcessState
 from taskgraph.graph.replicated import replicated_of
-from taskgraph.graph.wording import for_graph
+from taskgraph.graph.wording import OF_GRAPHS, for_graph
 from taskgraph.state.finding.walk import Unkeepable
 from taskgraph.state.objects import files, kinds
 from taskgraph.state.objects.packed import Packed
 from taskgraph.state.registry.adapter import SCRATCH_OBJECTS, adapter_of
 from taskgraph.state.registry.attributes import attributes_of
+from taskgraph.state.registry.words import WORDS
 from taskgraph.state.source.globals import Globals, Way
 from taskgraph.state.watching.roles import is_handle, is_value
 from taskgraph.state.watching.watch import TASK, Node, ObjectWatch
@@ -207,7 +208,7 @@ class TaskObjects:
     @contextmanager
     def working(self) -> Iterator[None]:
         """Return the context in which the objects are read or written."""
-        token = files.THREADS_REST.set(True)
+        token, wording = files.THREADS_REST.set(True), WORDS.set(OF_GRAPHS)
         try:
             with without_collections():
                 yield
@@ -215,6 +216,7 @@ class TaskObjects:
             raise self._cannot_save(error) from error
         finally:
             files.THREADS_REST.reset(token)
+            WORDS.reset(wording)
 
     def _cannot_save(self, error: Exception) -> UsageError:
         return UsageError(f"the state of task {self.id} cannot be saved: {for_graph(str(error))}")

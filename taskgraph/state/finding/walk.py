@@ -57,6 +57,7 @@ from taskgraph.state.registry.attributes import (
     named,
 )
 from taskgraph.state.registry.kind import Kind, Parts
+from taskgraph.state.registry.words import OF_LOOPS, words
 
 LONGEST_PATH = 400
 """A longer path is cut and ends with a hash. Otherwise the paths of a linked list would outgrow the list itself."""
@@ -66,10 +67,7 @@ MANY = 32
 
 _WITH_RECORDS = list, dict, collections.deque
 
-INSTEAD = (
-    "Create it within each step. If it has no state that changes, each step may get it from a function with "
-    "functools.cache, but no variable may hold it from step to step"
-)
+INSTEAD = OF_LOOPS.instead
 """The advice in error messages about an object that cannot be saved."""
 
 REGISTER_ADVICE = (
@@ -77,14 +75,19 @@ REGISTER_ADVICE = (
 )
 """The last sentence of every `Refused` message."""
 
-REGISTER_CONTAINER_ADVICE = (
-    "Or store it in an object that is created before the loop. Use tg.register to define how that object is saved, or "
-    "tg.scratch if the result does not depend on its contents"
-)
-"""The last sentence of every `RefusedPart` message.
 
-It is for values that neither `tg.register` nor `tg.scratch` accepts directly, such as a number or a function.
-"""
+def container_advice() -> str:
+    """Return the end of every `RefusedPart` message.
+
+    It is for values that neither `tg.register` nor `tg.scratch` accepts directly, such as a number or a function.
+    """
+    return (
+        f"{words().or_store}Use tg.register to define how that object is saved, or tg.scratch if the result does not "
+        "depend on its contents"
+    )
+
+
+REGISTER_CONTAINER_ADVICE = container_advice()
 
 
 class Unkeepable(Exception):
@@ -94,13 +97,15 @@ class Unkeepable(Exception):
     ----------
     path
         The path of the object.
+    why
+        What completes the sentence "<path> is ...".
     holder
         The path of the part of the state that cannot be saved because of it. By default, that is the object itself.
     """
 
     def __init__(self, path: str, why: str, holder: str | None = None) -> None:
         super().__init__(f"{path} is {why}")
-        self.path, self.holder = path, holder or path
+        self.path, self.why, self.holder = path, why, holder or path
 
 
 class Refused(Unkeepable):
@@ -114,7 +119,7 @@ class RefusedPart(Unkeepable):
     """A value cannot be saved unless the program defines how to save an object that contains it."""
 
     def __init__(self, path: str, why: str) -> None:
-        super().__init__(path, f"{why}. {REGISTER_CONTAINER_ADVICE}")
+        super().__init__(path, f"{why}. {container_advice()}")
 
 
 class MadeWithId(RefusedPart):
@@ -297,7 +302,7 @@ def _kind_at(path: str, value: object) -> Kind | None:
     try:
         return kind_of(value)
     except Exception as error:  # raised by the object's own `__reduce_ex__`
-        raise Refused(path, f"an object that cannot be saved: {error}. {INSTEAD}") from None
+        raise Refused(path, f"an object that cannot be saved: {error}. {words().instead}") from None
 
 
 def _kind_outside(path: str, value: object) -> Kind:
@@ -390,7 +395,9 @@ def _refuse_foreign_view(path: str, array: Any) -> None:
     base = base_of(array)
     owner = type((array if base is None else base).base)
     if owner.__module__ != "builtins" and array.flags.writeable and is_filled_once(owner):
-        raise Refused(path, f"a view of the memory of a {owner.__name__}: get it within each step, or copy it")
+        raise Refused(
+            path, f"a view of the memory of a {owner.__name__}: get it within each {words().step}, or copy it"
+        )
 
 
 def _refuse_addresses(numbers: Mapping[int, str], seen: Mapping[int, object]) -> None:
@@ -401,14 +408,14 @@ def _refuse_addresses(numbers: Mapping[int, str], seen: Mapping[int, object]) ->
     arrays = {address_of(value) for value in seen.values() if isinstance(value, np.ndarray)}
     for number in numbers.keys() & arrays:
         raise RefusedPart(
-            numbers[number], "the address of an array, which changes after a failure: get it in each step"
+            numbers[number], f"the address of an array, which changes after a failure: get it in each {words().step}"
         )
     rows = {id(row) for value in seen.values() if type(value) is list for row in value if type(row) is dict}
     for number in numbers.keys() & (seen.keys() | rows):  # `Rules.parts_of_many` may leave rows out of `seen`
         raise MadeWithId(
             numbers[number],
             "based on the id() of an object, which changes after a failure: use the object, or give it a number. If a "
-            "library does this, create its objects within each step",
+            f"library does this, create its objects within each {words().step}",
         )
 
 
@@ -447,14 +454,15 @@ def refuse(path: str, value: object) -> None:
     if type(value).__module__ == "multiprocessing.shared_memory":
         raise Refused(
             path,
-            "shared memory, which would not survive a restart: use a NumPy array, or create it within each step",
+            "shared memory, which would not survive a restart: use a NumPy array, or create it within each "
+            f"{words().step}",
         )
     if is_on_disk and can_be_reopened(value):
         return
     if is_on_disk and not (is_standard_stream(value) or is_closed_file(value)):
-        how = "open it before the loop" if is_for_steps() else "use comm.open to write in several steps"
-        raise Refused(path, f"an open file: {how}, or open it within each step")
+        how = f"open it {words().before_the_loop}" if is_for_steps() else words().for_open_file
+        raise Refused(path, f"an open file: {how}, or open it within each {words().step}")
     if isinstance(value, types.CoroutineType | types.AsyncGeneratorType):
-        raise Refused(path, "a coroutine, which cannot be copied: wait for its result within the step")
+        raise Refused(path, f"a coroutine, which cannot be copied: wait for its result within the {words().step}")
     if isinstance(value, types.GeneratorType) and (why := why_not(value)):
         raise Refused(path, f"a generator, which cannot be copied because {why}: use a list, or an index")

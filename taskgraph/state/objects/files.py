@@ -23,6 +23,7 @@ from taskgraph._native.state.objects import PerType
 from taskgraph.errors import UsageError
 from taskgraph.state.objects.locks import may_run_program
 from taskgraph.state.registry.kind import Kind, Parts
+from taskgraph.state.registry.words import words
 
 Place = tuple[int, ...]
 """The position in a file, and the size of the file. Empty if the file is closed."""
@@ -93,7 +94,7 @@ def place_in(file: Any) -> Place:
     if file.closed:
         return ()
     if not THREADS_REST.get() and any(map(may_run_program, threading.enumerate())):
-        raise UsageError(f"another thread may be reading {file.name}: open the file within each step")
+        raise UsageError(f"another thread may be reading {file.name}: open the file within each {words().step}")
     return _tell(file), os.fstat(file.fileno()).st_size
 
 
@@ -110,7 +111,8 @@ def seek(file: Any, place: Place) -> None:
         return
     position, size = place
     if os.fstat(file.fileno()).st_size != size:
-        raise UsageError(f"{file.name} has changed since the loop read it, so the loop cannot continue reading it")
+        reader = words().the_loop
+        raise UsageError(f"{file.name} has changed since {reader} read it, so {reader} cannot continue reading it")
     file.seek(position)
 
 

@@ -41,6 +41,7 @@ from taskgraph.state.registry.adapter import full_name
 from taskgraph.state.registry.attributes import builtin_type, named, significant_attributes
 from taskgraph.state.registry.gaps import Gap
 from taskgraph.state.registry.remedies import how_to_save
+from taskgraph.state.registry.words import words
 from taskgraph.state.saving.pickling import takes_part_in_loading
 
 MOST_BYTES = 64 << 20
@@ -287,7 +288,8 @@ def views_among(entries: Collection[Entry]) -> Iterator[Gap]:
             if len(plain) <= MOST_BYTES and plain == plain_pickle(owner.value):
                 for view in [one for one in views if _pickle_with_flipped_bit(owner.value, one.value) != plain]:
                     why = f"a view of the memory of {owner.path}, which a resume replaces by a copy"
-                    remedy = f"Take the view within each step, or restore it in place. {how_to_save(type(owner.value))}"
+                    how = how_to_save(type(owner.value))
+                    remedy = f"Take the view within each {words().step}, or restore it in place. {how}"
                     yield Gap(view.path, why, remedy)
 
 

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from taskgraph._native.state.objects import PerType
 from taskgraph.core.system.origin import is_of_program, is_standard
 from taskgraph.state.registry.adapter import full_name
+from taskgraph.state.registry.words import words
 
 _EXPRESSION = re.compile(r"\w+(\.\w+|\[(\d+|'\w*')\])*")
 
@@ -65,14 +66,14 @@ def how_to_save(cls: type, *, is_made_in_loop: bool = False) -> str:
 
     A library's own restart files are suggested first, because its authors know best what its state consists of.
     """
-    register = _register(cls)
+    register, before = _register(cls), words().before_the_loop
     if is_made_in_loop:
-        return f"Before the loop, write\n    {register}, save=lambda obj: ..., make=lambda state: ...)"
+        return f"{before.capitalize()}, write\n    {register}, save=lambda obj: ..., make=lambda state: ...)"
     by_state = f"    {register}, save=lambda obj: ..., restore=lambda obj, state: ...)"
     if is_standard(cls):
-        return f"Before the loop, write\n{by_state}"
+        return f"{before.capitalize()}, write\n{by_state}"
     return (
-        "If it has its own restart files, add this before the loop (with collective=True if the ranks share them)\n"
+        f"If it has its own restart files, add this {before}{words().if_shared}\n"
         f"    {register}, write=lambda obj, directory: ..., read=lambda obj, directory: ...)\n"
         "  or, if it can return its state,\n"
         f"{by_state}"
@@ -92,9 +93,9 @@ def how_to_leave_out(cls: type, *, has_place: bool = True, subject: str = "such 
     return f"\n  or, only if the result does not depend on what {subject} holds,\n    {_register(cls)}, {scratch})"
 
 
-def how_to_register(cls: type, *, is_made_in_loop: bool = False, has_place: bool = True) -> str:
+def how_to_register(cls: type) -> str:
     """Return the advice for instances of `cls`: how to save them, or else how to declare them as scratch."""
-    return how_to_save(cls, is_made_in_loop=is_made_in_loop) + how_to_leave_out(cls, has_place=has_place)
+    return how_to_save(cls) + how_to_leave_out(cls)
 
 
 def how_to_leave_out_pointer(path: str) -> str:

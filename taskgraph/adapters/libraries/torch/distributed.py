@@ -10,6 +10,7 @@ from typing import Any
 from taskgraph.adapters import Kind, Parts, Reduced, attributes_of, named, set_attributes
 from taskgraph.adapters.arrays import Shard, ranges_of
 from taskgraph.adapters.libraries.torch.tensors import TensorKind, state_of_module, torch
+from taskgraph.state.registry.words import words
 from taskgraph.state.saving.register import scratch
 
 
@@ -91,7 +92,7 @@ class FullySharded(Kind):
     @staticmethod
     def refuse(value: Any) -> str | None:
         """Return why a module cannot be saved now, or None."""
-        return _ACCUMULATES if any(map(_has_hidden_gradients, _groups_of(value))) else None
+        return _ACCUMULATES.format(step=words().step) if any(map(_has_hidden_gradients, _groups_of(value))) else None
 
 
 _HOOKS_OF_FSDP = "_state_dict_pre_hooks", "_load_state_dict_pre_hooks"
@@ -99,7 +100,7 @@ _HOOKS_OF_FSDP = "_state_dict_pre_hooks", "_load_state_dict_pre_hooks"
 _OF_FSDP = "__composable_api_state_key"
 _ACCUMULATES = (
     "a module whose gradients FSDP has not reduced yet, after set_requires_gradient_sync(False): accumulate them "
-    "within one step, in an inner loop over range"
+    "within one {step}, in an inner loop over range"
 )
 
 

@@ -30,6 +30,7 @@ import numpy as np
 from taskgraph.adapters import Kind, Parts, Reduced, attributes_of, checksum, not_protected, warn
 from taskgraph.adapters.libraries.torch.tensors import digest_of, torch
 from taskgraph.adapters.loaders import SourceParts
+from taskgraph.state.registry.words import words
 
 _METHODS = "_reset", "_next_index", "_next_data", "_shutdown_workers"
 """What `Batches` needs of PyTorch's iterator."""
@@ -366,7 +367,7 @@ def refuse(batches: Any) -> str:
     leave_out = "remove persistent_workers=True, and " if getattr(batches, "_persistent_workers", False) else ""
     return (
         f"an iterator with the worker processes of a DataLoader, which would not survive a restart: {leave_out}read "
-        "all its batches in one step, or use num_workers=0"
+        f"all its batches in one {words().step}, or use num_workers=0"
     )
 
 
