@@ -1,6 +1,6 @@
 """Decide whether a job resumes, returns its stored results or computes again, for every kind of program.
 
-The decision has four steps, and only the first and the last do I/O:
+The decision has four steps. The first two read the store and the files that a job has used, and the last one writes:
 
 1. **Gather.** Each kind of program supplies facts: the code that it runs (`UserCode`), how its tasks begin, and how a
    final state yields its results (`ProgramNeeds`). `same_name` and `candidates` read those of the stored jobs.

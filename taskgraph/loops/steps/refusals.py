@@ -1,4 +1,15 @@
-"""Find all objects that keep a state from being saved: the parts without a pickle, or their top objects."""
+"""Explain why the state of a loop cannot be saved. This runs only after a snapshot has failed.
+
+A snapshot fails at the first bad object, and pickle's error does not say where that object is. So that the user can
+mend everything at once, `causes_in` looks for all of them:
+
+1. It asks `refuse` about each object of the state. That knows the usual cases, such as an open file.
+2. It pickles the state again with a `_Tracer`, which notes each *part* that has no pickle and goes on.
+3. It finds the path of each such part, and the *top object* on that path: the one that the user would recognize, and
+   can register (see `top_object`).
+
+A state may hold thousands of objects of one class, and one remedy mends them all. So each class is named once.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +52,7 @@ class Culprit(NamedTuple):
     @classmethod
     def of(cls, error: Unkeepable) -> Culprit:
         """Return the cause that an error names. Its text has the remedy."""
-        return cls(error.path, str(error).removeprefix(f"{error.path} is "))
+        return cls(error.path, error.why)
 
     def __str__(self) -> str:
         return f"{self.path} is {self.why}" + (f". {self.remedy}" if self.remedy else "")
@@ -66,34 +77,42 @@ def causes_in(
         return entries[path].slot.value if path in entries else None
 
     found = dict(_refused(entries.values()))
-    explained = set(found)
-    parts: dict[type, dict[type, str]] = {}
+    explained = set(found)  # the classes whose error has its own remedy
+    parts_by_top: dict[type, dict[type, str]] = {}  # for the class of each top object: a path for each class of part
     paths = {id(one.slot.value): path for path, one in reversed(list(entries.items()))}
     for holder, content in contents:
-        for value, error in _without_pickle(content, known):
-            if type(value) in explained:
+        for part, error in _without_pickle(content, known):
+            if type(part) in explained:
                 continue
-            path, owner = (paths[id(value)], None) if id(value) in paths else _search(value, holder, entries)
-            path, value = without_swig(path, value, object_at)
+            path, owner = (paths[id(part)], None) if id(part) in paths else _search(part, holder, entries)
+            path, part = without_swig(path, part, object_at)
             if isinstance(error, CannotCopy):
-                found[type(value)] = Culprit(path, f"an object that cannot be saved: {error}")
-                explained.add(type(value))
+                found[type(part)] = Culprit(path, f"an object that cannot be saved: {error}")
+                explained.add(type(part))
                 continue
-            top_path, top = top_object(path, value, object_at)
-            own = parts.setdefault(type(top), {})
-            if type(value) in own:
+
+            top_path, top = top_object(path, part, object_at)
+            parts = parts_by_top.setdefault(type(top), {})
+            if type(part) in parts:
                 continue
-            own[type(value)] = path
-            is_copied = top is value and owner is not None and not is_of_program(type(owner).__module__)
-            is_new = has_begun and id(top) not in known
-            has_no_place = is_copied or (is_new and without_place({id(top): top}, entries, known) is not None)
-            remedy = how_to_mend(type(top), own, is_made_in_loop=is_new or is_copied, has_place=not has_no_place)
-            if has_begun and (adapter := adapter_of(type(value))).is_given and adapter.kind is SCRATCH:
-                # A handle, such as an open HDF5 file, has no state that save= could return.
-                top_path, top, remedy = path, value, _BEFORE_THE_LOOP
-            lack = "that cannot be pickled" if top is value else f"that holds {path}, which cannot be pickled"
+            parts[type(part)] = path
+            if has_begun and _is_handle(part):
+                top_path, top, remedy = path, part, _BEFORE_THE_LOOP
+            else:
+                # A restore has no object to fill if a step has made it, or if it lies within a library's pickle.
+                is_new = has_begun and id(top) not in known
+                is_copied = top is part and owner is not None and not is_of_program(type(owner).__module__)
+                has_no_place = is_copied or (is_new and without_place({id(top): top}, entries, known) is not None)
+                remedy = how_to_mend(type(top), parts, is_made_in_loop=is_new or is_copied, has_place=not has_no_place)
+            lack = "that cannot be pickled" if top is part else f"that holds {path}, which cannot be pickled"
             found[type(top)] = Culprit(top_path, f"an object of class {full_name(type(top))} {lack}", remedy)
     return list(found.values())
+
+
+def _is_handle(value: object) -> bool:
+    """Return whether an object is a handle, such as an open HDF5 file. It has no state that ``save=`` could return."""
+    adapter = adapter_of(type(value))
+    return adapter.is_given and adapter.kind is SCRATCH
 
 
 def without_way_back(path: str, value: object, entries: Mapping[str, Entry]) -> Unkeepable:
@@ -107,7 +126,8 @@ def without_way_back(path: str, value: object, entries: Mapping[str, Entry]) -> 
             f"a scratch {name} that cannot be pickled, and that the setup code does not recreate: add make= to "
             f'tg.register("{name}", scratch=True), a function that returns a new one',
         )
-    variable = re.split(r"[.\[]| of ", path.removeprefix("global "))[0] if type(owner) is not object else "its variable"
+    is_found = type(owner) is not object  # see `_search`
+    variable = re.split(r"[.\[]| of ", path.removeprefix("global "))[0] if is_found else "its variable"
     return Unkeepable(
         path,
         f"the open file {getattr(value, 'name', '')}, within an object that is restored as a copy. If that object "
@@ -116,7 +136,7 @@ def without_way_back(path: str, value: object, entries: Mapping[str, Entry]) -> 
 
 
 def _refused(entries: Iterable[Entry]) -> Iterator[tuple[type, Culprit]]:
-    """Yield the objects that a walk refuses, the nearest one of each class last."""
+    """Yield the objects that a walk refuses, by class. The shortest paths come last, so that a `dict` keeps them."""
     for entry in reversed(list(entries)):
         path, value = entry.slot[:2]
         is_read = is_file(type(value)) and is_for_reading(value)
@@ -128,7 +148,7 @@ def _refused(entries: Iterable[Entry]) -> Iterator[tuple[type, Culprit]]:
 
 
 class _Tracer(StatePickler):
-    """Goes on after an object that has no pickle."""
+    """A pickler that notes in `refused` each object that has no pickle, writes a 0 in its place, and goes on."""
 
     def __init__(self, known: Mapping[int, str]) -> None:
         super().__init__(io.BytesIO(), known, NO_TASK, [], is_state=True)
@@ -146,7 +166,11 @@ class _Tracer(StatePickler):
 
 
 def _without_pickle(content: object, known: Mapping[int, str], depth: int = 4) -> Iterator[tuple[Any, Exception]]:
-    """Yield the objects within a content that refuse a pickle. One that does so because of a part does not count."""
+    """Yield the objects within a content that have no pickle, each with its error.
+
+    If an attribute of such an object has none either, that is the likelier cause, and is yielded instead. This goes
+    down at most `depth` levels.
+    """
     tracer = _Tracer(known)
     with suppress(Exception):
         tracer.dump(content)
@@ -157,7 +181,10 @@ def _without_pickle(content: object, known: Mapping[int, str], depth: int = 4) -
 
 
 def _search(part: object, holder: str, entries: Mapping[str, Entry]) -> tuple[str, object]:
-    """Return the path of a part within an object that is pickled as a whole, and that object."""
+    """Return the path of a part within an object that is pickled as a whole, and that object.
+
+    If the part is not found, return a description by its `holder`, and a bare `object`.
+    """
     wholes = [one.slot for one in entries.values() if one.is_opaque]
     todo = collections.deque[tuple[str, Any, object]]((one.path, one.value, one.value) for one in wholes)
     seen: set[int] = set()
