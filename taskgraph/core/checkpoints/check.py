@@ -92,12 +92,12 @@ class CheckRecorder:
             self._own_options["checkpoint"] = anchored(place, command_directory() if is_of_command else os.getcwd())
 
     @classmethod
-    def of_next_job(cls, plan: CheckPlan | None, tasks: int, rank: int = 0) -> CheckRecorder | None:
+    def of_next_job(cls, plan: CheckPlan | None, tasks: int) -> CheckRecorder | None:
         """Return the recorder of a job that is about to start, or None if this job is not checked."""
         if plan is None or next(_jobs) != plan.job:
             return None
         Path(plan.directory, STARTED).touch()
-        return cls(plan, tasks, rank)
+        return cls(plan, tasks, 0)
 
     @property
     def wants_checkpoint(self) -> bool:

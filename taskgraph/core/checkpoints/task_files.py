@@ -36,9 +36,6 @@ from taskgraph.ids import Epoch, TaskId
 
 log = shared_logger(__name__)
 
-_MOST_WARNINGS = 4
-"""The most warnings of a rank about tasks that differ from their checkpoints: one for each set of attributes."""
-
 
 class TaskFiles:
     """Writes and reads the checkpoint files of this rank's tasks.

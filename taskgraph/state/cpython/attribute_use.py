@@ -25,7 +25,6 @@ _METADATA = ("shape", "dtype", "ndim", "size", "device")
 _PART_METHODS = ("parameters", "named_parameters", "buffers", "named_buffers", "state_dict", "items", "values")
 """Methods that return parts of an object without reading the values in those parts."""
 _OVERWRITING_CALLS = ("copy_", "load_state_dict", "vector_to_parameters", "copyto")
-_ITERATING = ("enumerate", "zip", "reversed")
 _UPDATES = ("+=", "-=", "*=", "/=", "//=", "**=", "@=", "^=", "<<=", ">>=")
 _VARIABLES = ("LOAD_FAST", "LOAD_FAST_CHECK", "LOAD_DEREF", "LOAD_GLOBAL")
 _BEFORE_CALL = ("PRECALL", "KW_NAMES", "LOAD_CONST", "EXTENDED_ARG")
@@ -66,9 +65,6 @@ class AttributeUse(NamedTuple):
     updates
         True if that part is the target of an augmented assignment such as ``+=``, whose result changes if it is
         repeated.
-    is_entered
-        True if the code goes on into that part in a way that `labels` do not show: it iterates over it, or calls an
-        item or loads an attribute of one.
     is_test
         True if the code only tests whether the value is None.
     has_variable_index
@@ -80,7 +76,6 @@ class AttributeUse(NamedTuple):
     is_doubtful: bool = False
     call: Call | None = None
     updates: bool = False
-    is_entered: bool = False
     is_test: bool = False
     has_variable_index: bool = False
 
@@ -189,17 +184,12 @@ def _use_at(code: CodeType, instructions: Sequence[dis.Instruction], at: int) ->
             return AttributeUse(tuple(labels), overwrites=True)
         at = user
     following = instructions[_through_variable(instructions, at) + 1]
-    call = _call_with(code, instructions, at)
-    function = None if call is None else "".join(call.function)
-    is_entered = following.opname == "GET_ITER" or function in _ITERATING
-    if not is_exact:
-        call, is_entered = None, is_entered or function == "" or instructions[at].opname in ATTRIBUTE_LOADS
+    call = _call_with(code, instructions, at) if is_exact else None
     # After ``n = self.n``, the statement ``n += 1`` may change only the local variable.
     is_target = instructions[at + 1].opname != "STORE_FAST"
     updates = is_target and user is not None and instructions[user].argrepr in _UPDATES
     overwrites = _is_out_argument(following, code)
-    use = AttributeUse(tuple(labels), overwrites, call=call, updates=updates, is_entered=is_entered)
-    return use._replace(has_variable_index=has_variable_index)
+    return AttributeUse(tuple(labels), overwrites, call=call, updates=updates, has_variable_index=has_variable_index)
 
 
 def _may_overwrite(instructions: Sequence[dis.Instruction], at: int) -> bool:

@@ -6,7 +6,6 @@ A later run may return a stored job's results, or resume it, only if it is the s
 
 from __future__ import annotations
 
-import logging
 import os
 import re
 import sys
@@ -102,8 +101,6 @@ def compiled_code() -> Iterator[str]:
         if is_own:
             yield path
 
-
-log = logging.getLogger(__name__)
 
 VERSION = f"2 in {sys.implementation.cache_tag}"
 """The version of the digests in `JobFacts`. Those of code depend on the version of Python too."""

@@ -142,9 +142,9 @@ class Ledgers:
         remove_if_empty(self._link.parent)
 
 
-def all_ledgers(root: str, key: str = "*") -> list[Ledgers]:
+def all_ledgers(root: str) -> list[Ledgers]:
     """Return the ledgers of the jobs in a directory."""
-    return [Ledgers(root, path.name.removeprefix("files-")) for path in matching(Path(root, HOME), f"files-*.{key}")]
+    return [Ledgers(root, path.name.removeprefix("files-")) for path in matching(Path(root, HOME), "files-*.*")]
 
 
 def remove_abandoned(root: str, launch: str = "") -> None:

@@ -21,7 +21,7 @@ import copy
 import inspect
 import linecache
 import warnings
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from types import CodeType, FunctionType, ModuleType
@@ -38,18 +38,14 @@ _MUTATORS = frozenset({
 class Guard(NamedTuple):
     """A test for a missing attribute, with the statements that make it.
 
+    The block is known to run whenever the attribute is missing.
+
     Attributes
     ----------
     key
         The key that is looked up in a memo, or None.
     conditions
         What else decides whether the block runs.
-    lines
-        The lines from the guard to the end of the statements that follow it. After ``setdefault``, those with its key.
-    is_exact
-        Whether the block is known to run whenever the attribute is missing, and to have no effect on what follows.
-    test_lines
-        The lines of the test, unless that keeps the value in a variable.
     statement
         The statement that makes the choice, or None for a call of ``setdefault``, which is the whole block.
     """
@@ -58,9 +54,6 @@ class Guard(NamedTuple):
     key: ast.expr | None
     block: Sequence[ast.stmt]
     conditions: Sequence[ast.expr]
-    lines: Container[int]
-    is_exact: bool
-    test_lines: range
     statement: ast.stmt | None
 
 
@@ -101,23 +94,15 @@ def _functions_in(text: str) -> dict[int, Source]:
 
 
 @lru_cache(256)
-def guards_in(function: ast.FunctionDef, *, are_exact: bool = True) -> list[Guard]:
-    """Return the exact guards of a function, or all of them."""
+def guards_in(function: ast.FunctionDef) -> list[Guard]:
+    """Return the guards of a function whose block has no effect on what follows."""
     blocks = (getattr(node, part, None) for node in ast.walk(function) for part in ("body", "orelse"))
     starts = (block[at:] for block in blocks if isinstance(block, list) for at in range(len(block)))
-    found = []
-    for guard in (guard for one in starts for guard in _guards(one) if guard.is_exact or not are_exact):
-        if not _leaks(guard, function):
-            found.append(guard)
-        elif not (are_exact or guard.key) and isinstance(guard.statement, ast.Assign | ast.Return):
-            # The block has a value of its own, which is probably the attribute.
-            found.append(guard._replace(is_exact=False, test_lines=range(0)))
-    return sorted(found, key=lambda one: not one.is_exact)
+    return [guard for one in starts for guard in _guards(one) if not _leaks(guard, function)]
 
 
 def _guards(statements: Sequence[ast.stmt]) -> Iterator[Guard]:
     """Yield the guards with which some statements begin."""
-    lines = range(statements[0].lineno, (statements[-1].end_lineno or 0) + 1)
     variables: dict[str, _Target] = {}
     match statements:
         case [ast.Assign(targets=[ast.Name(id=name)], value=value), ast.If(), *_] if target := _target(value, {}):
@@ -126,21 +111,13 @@ def _guards(statements: Sequence[ast.stmt]) -> Iterator[Guard]:
     for call in ast.walk(first) if isinstance(first, ast.Assign | ast.AugAssign | ast.Return | ast.Expr) else ():
         match call:
             case ast.Call(ast.Attribute(holder, "setdefault"), [key, _]) if target := _item(holder, key):
-                items = (node for node in nodes_in(statements) if isinstance(node, ast.Subscript))
-                own = {*_lines(call), *(one.lineno for one in items if ast.dump(one.slice) == ast.dump(key))}
-                yield Guard(*target, [ast.copy_location(ast.Expr(call), call)], (), own, True, range(0), None)
+                yield Guard(*target, [ast.copy_location(ast.Expr(call), call)], (), None)
     for test, if_true, if_false in _choices(first, rest):
         for block, other, is_missing in (if_true, if_false, True), (if_false, if_true, False):
-            exact = _tested(test, variables, is_missing=is_missing)
-            loaded = (_Target(node.attr) for node in ast.walk(test) if isinstance(node, ast.Attribute))
-            for target in [exact] if exact else loaded:
-                if not (block and _passes_on(other, target, variables) and assigned_in(other) <= assigned_in(block)):
-                    continue
+            target = _tested(test, variables, is_missing=is_missing)
+            if target and block and _passes_on(other, target, variables) and assigned_in(other) <= assigned_in(block):
                 operands = [one for node in ast.walk(test) if isinstance(node, ast.BoolOp) for one in node.values[1:]]
-                tested = test if isinstance(first, ast.If) else first
-                is_direct = isinstance(first, ast.If | ast.Assign) and not (variables or assigned_in([tested]))
-                test_lines = _lines(tested) if exact and is_direct else range(0)
-                yield Guard(*target, block, operands if exact else [test], lines, bool(exact), test_lines, first)
+                yield Guard(*target, block, operands, first)
 
 
 def _choices(first: ast.stmt, rest: list[ast.stmt]) -> Iterator[tuple[ast.expr, list[ast.stmt], list[ast.stmt]]]:
@@ -216,10 +193,6 @@ def _item(holder: ast.expr, key: ast.expr) -> _Target | None:
         case ast.Attribute(attr=name), _:
             return _Target(name, key)
     return None
-
-
-def _lines(node: ast.stmt | ast.expr) -> range:
-    return range(node.lineno, (node.end_lineno or 0) + 1)
 
 
 def _returns(statement: ast.stmt, target: _Target, variables: dict[str, _Target]) -> bool:
