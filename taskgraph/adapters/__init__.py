@@ -23,6 +23,7 @@ from taskgraph.state.registry.adapter import (
 from taskgraph.state.registry.attributes import attributes_of, named, set_attributes
 from taskgraph.state.registry.kind import Checked, Kind, Parts, Reduced
 from taskgraph.state.registry.layouts import Adjustment, RankChange, declare_layout
+from taskgraph.state.registry.words import words
 from taskgraph.state.saving.for_adapters import (
     Numbers,
     announce_files,
@@ -94,6 +95,7 @@ __all__ = [
     "when_steps_begin",
     "within",
     "without_drawing",
+    "words",
     "wrap",
     "wrapped",
 ]

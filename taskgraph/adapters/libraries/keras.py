@@ -8,9 +8,8 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any
 
-from taskgraph.adapters import declare, declare_parts, instances_of, require, without_drawing, wrap, wrapped
+from taskgraph.adapters import declare, declare_parts, instances_of, require, without_drawing, words, wrap, wrapped
 from taskgraph.errors import UsageError
-from taskgraph.state.registry.words import words
 from taskgraph.state.saving.register import Marker, register, scratch
 
 _keras = sys.modules["keras"]

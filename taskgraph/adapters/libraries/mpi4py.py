@@ -12,8 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, cast
 
-from taskgraph.adapters import CannotCopy, Kind, Reduced, declare, imported, is_of_program, own_work
-from taskgraph.state.registry.words import words
+from taskgraph.adapters import CannotCopy, Kind, Reduced, declare, imported, is_of_program, own_work, words
 
 _SHARED = re.compile(rb"\b(Write|Read|Iwrite|Iread|Seek)_(ordered|shared)")
 

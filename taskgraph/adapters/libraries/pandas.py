@@ -13,9 +13,8 @@ from typing import Any
 import numpy as np
 import xxhash
 
-from taskgraph.adapters import Checked, Kind, Numbers, Reduced, declare, declare_package
+from taskgraph.adapters import Checked, Kind, Numbers, Reduced, declare, declare_package, words
 from taskgraph.errors import UsageError
-from taskgraph.state.registry.words import words
 
 pandas: Any = import_module("pandas")
 

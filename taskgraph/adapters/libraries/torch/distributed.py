@@ -7,10 +7,9 @@ from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Any
 
-from taskgraph.adapters import Kind, Parts, Reduced, attributes_of, named, set_attributes
+from taskgraph.adapters import Kind, Parts, Reduced, attributes_of, named, set_attributes, words
 from taskgraph.adapters.arrays import Shard, ranges_of
 from taskgraph.adapters.libraries.torch.tensors import TensorKind, state_of_module, torch
-from taskgraph.state.registry.words import words
 from taskgraph.state.saving.register import scratch
 
 

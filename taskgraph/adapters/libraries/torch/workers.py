@@ -27,10 +27,9 @@ from typing import Any
 
 import numpy as np
 
-from taskgraph.adapters import Kind, Parts, Reduced, attributes_of, checksum, not_protected, warn
+from taskgraph.adapters import Kind, Parts, Reduced, attributes_of, checksum, not_protected, warn, words
 from taskgraph.adapters.libraries.torch.tensors import digest_of, torch
 from taskgraph.adapters.loaders import SourceParts
-from taskgraph.state.registry.words import words
 
 _METHODS = "_reset", "_next_index", "_next_data", "_shutdown_workers"
 """What `Batches` needs of PyTorch's iterator."""
