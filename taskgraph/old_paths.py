@@ -129,6 +129,14 @@ def name_in_digests(name: str) -> str:
     return reduce(_moved, tables, name) if name.startswith(_PACKAGE) else name
 
 
+def bases_in_digests(cls: type) -> list[str]:
+    """Return the names of a class and its bases as stored digests have them, where `Trainer` derives from `Job`."""
+    names = [base.__name__ for base in cls.__mro__]
+    if "Job" not in names and any(base.__module__ == "taskgraph.training.trainer" for base in cls.__mro__):
+        names.insert(names.index("GraphJob"), "Job")
+    return names
+
+
 def current_name(name: str) -> str:
     """Return the path of the module that an earlier release had at another one."""
     return reduce(_moved, (_AFTER_FA7803D, _AFTER_D683C4F, _AFTER_934E075, _AFTER_92A4A80), name)

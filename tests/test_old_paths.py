@@ -53,6 +53,12 @@ def test_a_compiled_class_has_its_old_module_in_pickles_and_in_digests():
     assert old_paths.name_in_digests(InboundChannel.__module__) == "taskgraph._native.channel"
 
 
+def test_a_subclass_of_the_trainer_has_its_old_bases_in_digests():
+    bases = ["Job", "GraphJob", "BaseJob", "object"]
+    assert old_paths.bases_in_digests(type("Own", (tg.Trainer,), {})) == ["Own", "Trainer", *bases]
+    assert old_paths.bases_in_digests(type("Own", (tg.Job,), {})) == ["Own", *bases]
+
+
 def test_each_old_path_leads_to_a_module():
     for old in (
         *old_paths._AFTER_FA7803D,

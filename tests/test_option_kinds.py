@@ -36,11 +36,11 @@ def _new_program(tmp_path, monkeypatch):
 def configured(kind, **options):
     name = options.pop("name", "job")
     if kind is ProgramKind.STEPS:
-        return StepsJob({"name": name, **options}, 8).config
+        return StepsJob({"name": name, **options}, 8)._config
     tasks = options.pop("num_tasks", 8)
     if kind is ProgramKind.GRAPH:
-        return tg.Job(name, tasks, **options).config
-    return _configure(Program(lambda comm: None, ()), tasks, name, options).config
+        return tg.Job(name, tasks, **options)._config
+    return _configure(Program(lambda comm: None, ()), tasks, name, options)._config
 
 
 def sample(option):

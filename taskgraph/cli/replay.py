@@ -18,7 +18,7 @@ from taskgraph.cli.driver import DriverCommand
 from taskgraph.core.rank.error_ending import describe_error, users_traceback
 from taskgraph.core.rank.threads.limit import thread_limit
 from taskgraph.errors import UsageError
-from taskgraph.graph.job import Job, before_start
+from taskgraph.graph.base_job import GraphJob, before_start
 from taskgraph.graph.replay.file import TaskReplay
 from taskgraph.graph.replay.player import Player
 from taskgraph.notices import notice, say
@@ -73,21 +73,21 @@ class _Replaying:
     debugs: bool
     profiles: bool
 
-    def before_start(self, job: Job) -> None:
+    def before_start(self, job: GraphJob) -> None:
         """Replay a job instead of starting it. Earlier jobs run, since the driver may need their results."""
-        index, name = self.replay.index, job.config.name
-        unsaved = replace(job.config, checkpoint=None, has_default_checkpoint=False, snapshots="auto", resume="auto")
-        job.config = replace(unsaved, log=None, record=None, replay="off", faults="")
+        index, name = self.replay.index, job._config.name
+        unsaved = replace(job._config, checkpoint=None, has_default_checkpoint=False, snapshots="auto", resume="auto")
+        job._config = replace(unsaved, log=None, record=None, replay="off", faults="")
         if name in index.earlier_jobs:
             index.earlier_jobs.remove(name)
             say(f"running job {name!r} in this process first, because it precedes the job to replay")
             return
-        job.config = replace(job.config, seed=index.seed, random_streams=index.random_streams, strict=0)
-        with thread_limit.applied(job.config.threads or index.numerics.threads):
+        job._config = replace(job._config, seed=index.seed, random_streams=index.random_streams, strict=0)
+        with thread_limit.applied(job._config.threads or index.numerics.threads):
             raise _Replayed(self._play(job))
 
-    def _play(self, job: Job) -> int:
-        index, config = self.replay.index, job.config
+    def _play(self, job: GraphJob) -> int:
+        index, config = self.replay.index, job._config
         # In a job array, the name ends with a number.
         if config.name not in (index.job, index.job.rpartition(".")[0]) or config.num_tasks != index.num_tasks:
             say(

@@ -63,7 +63,10 @@ def _takes_task_id(build: Callable[..., object]) -> bool:
 
 
 def _explaining(cls: type) -> Callable[[TaskId], object]:
-    """Return a builder that calls a class. Its signature may not show that it refuses the id, as with ``*args``."""
+    """Return a builder that calls a class. Its signature may not show that it refuses the id, as with ``*args``.
+
+    Stored jobs have a digest of the code of `build`, under its module and its name. So it can neither change nor move.
+    """
 
     @wraps(cls, updated=())
     def build(task_id: TaskId) -> object:
@@ -76,6 +79,24 @@ def _explaining(cls: type) -> Callable[[TaskId], object]:
             ) from error
 
     return build
+
+
+def checked_builder(builder: Callable[[TaskId], Task] | TaskBuilder) -> Callable[[TaskId], object]:
+    """Return the function that creates tasks, given the argument of ``set_task_builder``. Raises UsageError."""
+    build = getattr(builder, "build", builder)
+    if isinstance(builder, type) and issubclass(builder, Task):  # a method `build` is the task's own business
+        build = builder
+    elif isinstance(builder, type) and isinstance(inspect.getattr_static(builder, "build", None), FunctionType):
+        raise UsageError(f"builder={builder.__name__} is a class: pass an instance, such as {builder.__name__}(...)")
+    if not callable(build):
+        raise UsageError(f"builder={builder!r} must be callable or have a build method")
+    if not _takes_task_id(build):
+        name = getattr(build, "__name__", "build")
+        raise UsageError(
+            f"the task builder is called with the id of a task, and {name} does not take that as its one argument: "
+            f"write set_task_builder(lambda task_id: {name}(...))"
+        )
+    return _explaining(build) if isinstance(build, type) else build
 
 
 def _refuse_too_many(num_tasks: int, launched: Launched | None) -> None:
@@ -131,35 +152,16 @@ class BaseJob:
         elif faults is not None and not isinstance(faults, str):
             options["faults"] = "; ".join(map(str, faults))
         settled = {"name": name, "num_tasks": num_tasks, "inputs": describe(options.get("inputs")) or None}
-        self.config = Config.from_env(os.environ, self._kind, **options | settled)
+        self._config = Config.from_env(os.environ, self._kind, **options | settled)
         for option, value in options.items():
             if value is not None and self._kind not in KINDS[option]:
                 _warn_of_no_effect(option, self._kind)
         if options.get("checkpoint") is None:
-            self.config = with_default_place(with_place_of_command(self.config))
-        parse(self.config.faults)  # raises UsageError now instead of later on every rank
+            self._config = with_default_place(with_place_of_command(self._config))
+        parse(self._config.faults)  # raises UsageError now instead of later on every rank
         self._build: Callable[[TaskId], object] | None = None
         self._named = paths_in(options.get("inputs"))
         self._stored: StoredRun | None = None
-
-    def set_task_builder(self, builder: Callable[[TaskId], Task] | TaskBuilder) -> None:
-        """Set the function that creates tasks: a callable of the task id, or an object with ``build(task_id)``."""
-        build = getattr(builder, "build", builder)
-        if isinstance(builder, type) and issubclass(builder, Task):  # a method `build` is the task's own business
-            build = builder
-        elif isinstance(builder, type) and isinstance(inspect.getattr_static(builder, "build", None), FunctionType):
-            raise UsageError(
-                f"builder={builder.__name__} is a class: pass an instance, such as {builder.__name__}(...)"
-            )
-        if not callable(build):
-            raise UsageError(f"builder={builder!r} must be callable or have a build method")
-        if not _takes_task_id(build):
-            name = getattr(build, "__name__", "build")
-            raise UsageError(
-                f"the task builder is called with the id of a task, and {name} does not take that as its one argument: "
-                f"write set_task_builder(lambda task_id: {name}(...))"
-            )
-        self._build = _explaining(build) if isinstance(build, type) else build
 
     def start(self) -> int:
         """Run the job until it ends. Call it on every rank. Each call is a new run.
@@ -191,8 +193,8 @@ class BaseJob:
 
     def _start(self, run: _Runner, launched: Launched | None) -> int:
         PROGRAM_END.begin_job()
-        program, status = self.program(), None
-        _refuse_too_many(self.config.num_tasks, launched)
+        program, status = self._program(), None
+        _refuse_too_many(self._config.num_tasks, launched)
         reporter = self._reporter(launched)
         with finalize_postponed(), ExitStack() as at_end:
             at_end.callback(lambda: reserve_log(program.config))  # the job may still get another number
@@ -205,18 +207,18 @@ class BaseJob:
                 at_end.callback(lambda: stored.end(status))
             at_end.callback(program.ended)
             status = run(program, reporter, self._stored)
-        return PROGRAM_END.noted(self.config.name, status)
+        return PROGRAM_END.noted(self._config.name, status)
 
     def _before_start(self) -> None:
         pass
 
     def _reporter(self, launched: Launched | None) -> Reporter:
-        return Reporter(self.config, launched)
+        return Reporter(self._config, launched)
 
-    def program(self) -> JobDefinition:
+    def _program(self) -> JobDefinition:
         """Return the configured job for the engine. Raise UsageError if there is no task builder."""
         if self._build is None:
-            raise UsageError(f"job {self.config.name!r} has no task builder: call set_task_builder before start")
+            raise UsageError(f"job {self._config.name!r} has no task builder: call set_task_builder before start")
         return self._define(self._build)
 
     def _define(self, build: Callable[[TaskId], object]) -> JobDefinition:

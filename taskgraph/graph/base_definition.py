@@ -11,7 +11,6 @@ from typing import Any
 from numpy.typing import NDArray
 
 from taskgraph.config import Inputs
-from taskgraph.core.base_job import BaseJob
 from taskgraph.core.checkpoints.inputs import describe
 from taskgraph.core.definition import (
     Audit,
@@ -32,11 +31,10 @@ from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.fingerprints import MOST_HASHED, fingerprints_of
 from taskgraph.core.system.origin import add_package_of
 from taskgraph.core.tasks.framework import Framework, ReplicatedState, Saved, SavedObjects
-from taskgraph.core.tasks.linkage import Linkage
 from taskgraph.core.tasks.task import Task
+from taskgraph.graph.base_job import GraphJob, started
 from taskgraph.graph.driver import DriverVariables
 from taskgraph.graph.objects import ProtectedObjects
-from taskgraph.graph.placing import Placing
 from taskgraph.graph.random_streams import SeededTask, UnusedSeeds, build_seeded
 from taskgraph.graph.replay.recorder import TaskRecorder
 from taskgraph.graph.replicated import ReplicatedObject, replicated_of
@@ -45,22 +43,6 @@ from taskgraph.ids import ReplicatedId, TaskId
 from taskgraph.state.outputs.job_outputs import outputs_of
 from taskgraph.state.outputs.program import PROGRAM
 from taskgraph.state.registry import own_device
-
-started: list[str] = []
-"""The names of the jobs that this program has started."""
-
-
-class GraphJob(BaseJob):
-    """What a `taskgraph.Job` shares with its runs: they read its settings, and leave their results in it."""
-
-    _has_seed: bool
-    _linkages: dict[str, Linkage]
-    _placing: Placing | None
-    _encoded: Mapping[TaskId, Encoded] | None = None
-    _results: list[Any] | None = None
-    _is_main: bool | None = None
-    _refusal = ""
-    _position = 0
 
 
 class GraphDefinition(JobDefinition):
@@ -74,7 +56,7 @@ class GraphDefinition(JobDefinition):
     ) -> None:
         job._encoded, job._results, job._is_main = None, None, False
         job._refusal = ""
-        config = job.config
+        config = job._config
         for cls in _subclasses(Task):
             add_package_of(cls)
         self._unused_seeds = unused_seeds
@@ -129,7 +111,7 @@ class GraphDefinition(JobDefinition):
         return None
 
     def recorder(self) -> ReplayRecorder:
-        return TaskRecorder(self.config, [*started[: self._job._position], self._job.config.name])
+        return TaskRecorder(self.config, [*started[: self._job._position], self._job._config.name])
 
     def wrap(self, task_id: TaskId, task: Task) -> Task:
         return SeededTask(self.config.seed, task_id, task, self._unused_seeds) if self.config.random_streams else task

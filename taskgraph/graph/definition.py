@@ -22,7 +22,8 @@ from taskgraph.graph.attributes.process import ProcessState
 from taskgraph.graph.attributes.state import AttributeState
 from taskgraph.graph.attributes.tracking import TaskObjects
 from taskgraph.graph.audit.audit import GraphAudit
-from taskgraph.graph.base_definition import GraphDefinition, GraphJob
+from taskgraph.graph.base_definition import GraphDefinition
+from taskgraph.graph.base_job import GraphJob
 from taskgraph.graph.beginning import beginning_of
 from taskgraph.graph.driver import DriverVariables
 from taskgraph.graph.generators import JobKey, Streams, key_of_script
@@ -47,7 +48,7 @@ class UserGraph(GraphDefinition):
     has_own_streams = True
 
     def __init__(self, job: GraphJob, build: Callable[[TaskId], object]) -> None:
-        config, unused_seeds = job.config, None
+        config, unused_seeds = job._config, None
         if config.random_streams and not (job._has_seed or config.seed):
             unused_seeds = UnusedSeeds(with_script=not job._position)
         super().__init__(job, build, unused_seeds)

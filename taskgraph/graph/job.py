@@ -8,35 +8,20 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from taskgraph import thresholds
-from taskgraph.config import Placement, Resuming, from_environment
-from taskgraph.core.definition import (
-    JobDefinition,
-)
-from taskgraph.core.protocol.pulse import OwnProgress
-from taskgraph.core.stored.after_job import PROGRAM_END
-from taskgraph.core.system.launcher import Launched
-from taskgraph.core.system.once import shared_logger
+from taskgraph.config import Placement, Resuming
+from taskgraph.core.base_job import TaskBuilder, checked_builder
+from taskgraph.core.definition import JobDefinition
 from taskgraph.core.tasks.linkage import Linkage
-from taskgraph.core.watch.console.reporter import Reporter
+from taskgraph.core.tasks.task import Task
 from taskgraph.errors import UsageError
 from taskgraph.garbage import while_importing
-from taskgraph.graph.base_definition import GraphJob, started
-from taskgraph.graph.placing import Place, Placing, Weights
+from taskgraph.graph.base_job import GraphJob
+from taskgraph.graph.placing import Place, Weights
 from taskgraph.graph.values import GraphCodec
 from taskgraph.ids import TaskId
 
 if TYPE_CHECKING:
     from taskgraph.graph.topology import Topology
-
-_NOT_STARTED = (
-    "job.is_main is False in every process until start() has returned. To do something once at the start, call "
-    "ctx.on_commit in epoch 0 of task 0"
-)
-
-log = shared_logger(__name__)
-
-before_start: list[Callable[[Job], None]] = []
-"""Called with each job that is about to start. ``taskgraph replay`` takes over there."""
 
 
 class Job(GraphJob):
@@ -134,6 +119,8 @@ class Job(GraphJob):
             epochs=epochs,
             backups=backups,
             placement=placement,
+            weights=weights,
+            place=place,
             checkpoint=checkpoint,
             checkpoint_every=checkpoint_every,
             resume=resume,
@@ -142,9 +129,6 @@ class Job(GraphJob):
             etcd=etcd,
             **options,
         )
-        self._has_seed = seed is not None or from_environment("seed", os.environ) is not None
-        self._linkages = {}
-        self._placing = None if weights is None and place is None else Placing(self.config.num_tasks, weights, place)
 
     @property
     def results(self) -> list[Any]:
@@ -161,14 +145,14 @@ class Job(GraphJob):
         if self._refusal:
             raise UsageError(self._refusal)
         if self._results is None:
-            if self._encoded is None and self.config.results == "main":
+            if self._encoded is None and self._config.results == "main":
                 raise UsageError(
-                    f"this process has no results of job {self.config.name!r}: with results='main' only the main "
+                    f"this process has no results of job {self._config.name!r}: with results='main' only the main "
                     "process of a finished job has them, so read them under 'if job.is_main:'"
                 )
             if self._encoded is None:
                 raise UsageError(
-                    f"job {self.config.name!r} has no results, since it has not finished: read them after start(), "
+                    f"job {self._config.name!r} has no results, since it has not finished: read them after start(), "
                     "under 'if job.is_main:'"
                 )
             codec = GraphCodec()
@@ -179,14 +163,9 @@ class Job(GraphJob):
             self._encoded = None
         return self._results
 
-    @property
-    def is_main(self) -> bool:
-        """Whether the job has finished, and this is the one process that should print or store its results."""
-        PROGRAM_END.knows_main = True
-        if self._is_main is None:
-            self._is_main = False
-            log.warning(_NOT_STARTED)
-        return self._is_main
+    def set_task_builder(self, builder: Callable[[TaskId], Task] | TaskBuilder) -> None:
+        """Set the function that creates tasks: a callable of the task id, or an object with ``build(task_id)``."""
+        self._build = checked_builder(builder)
 
     def add_linkage(self, name: str, neighbors: Linkage) -> None:
         """Add a named relation between tasks.
@@ -216,30 +195,8 @@ class Job(GraphJob):
         """
         if isinstance(topology, type) or not callable(getattr(topology, "linkages", None)):
             raise UsageError(f"topology={topology!r} is not a topology: pass an object like taskgraph.topology.Ring()")
-        for name, linkage in topology.linkages(self.config.num_tasks).items():
+        for name, linkage in topology.linkages(self._config.num_tasks).items():
             self.add_linkage(name, linkage)
-
-    def _program_for_replay(self, file_format: int) -> JobDefinition:
-        """Return the job that a replay has recorded. A ready-made graph overrides this if its channels change."""
-        return self.program()
-
-    def _own_progress(self, epochs: int) -> OwnProgress | None:
-        """Return the count for the progress line and ``--hang-timeout``, given the number of finished epochs.
-
-        A ready-made graph overrides this; None means that epochs are counted. Any thread of any rank may call it, even
-        before the tasks are built, so it must neither block nor raise. The line shows the answer of task 0's rank, and
-        the supervisor gets that of the first rank on its machine that runs a task.
-        """
-        return None
-
-    def _reporter(self, launched: Launched | None) -> Reporter:
-        return Reporter(self.config, launched, own_progress=self._own_progress)
-
-    def _before_start(self) -> None:
-        for call in before_start:
-            call(self)
-        self._position = len(started)
-        started.append(self.config.name)
 
     def _define(self, build: Callable[[TaskId], object]) -> JobDefinition:
         with while_importing():  # loops and pools do not pay for it

@@ -118,11 +118,11 @@ def pool(
     if max_tasks_per_child is not None:
         max_tasks_per_child = _checked("max_tasks_per_child", max_tasks_per_child, integer(1))
     job = _PoolJob(name, options)
-    claim_package(main, job.config)
+    claim_package(main, job._config)
     series = CallSeries(0, CallOrigin(shares_files=False))  # each host would take itself for that of the files
     packed = None if initializer is None else series.pack(initializer, initargs, {}).call
     load_adapters()
-    key = _key_of(job.config.seed if job._has_seed else None)
+    key = _key_of(job._config.seed if job._has_seed else None)
     generators = random_state.begin_job(seeds.is_seeded())
     program = PoolProgram(
         main=main,
@@ -133,17 +133,17 @@ def pool(
         else _checked("call_timeout_s", call_timeout_s, seconds(0.01, 1e9)),
         max_tasks_per_child=max_tasks_per_child,
         retry_failed=bool(_checked("retry_failed", retry_failed, FLAG)),
-        seed=job.config.seed,
+        seed=job._config.seed,
         key=key,
-        is_stored=job.config.checkpoint is not None,
-        keeps_outdated=job.config.resume == "keep",
-        is_strict=bool(job.config.strict),
-        salt=digest_of(repr((job.config.seed, job.config.inputs, packed and packed.key[: KEY_DIGEST.stop]))),
+        is_stored=job._config.checkpoint is not None,
+        keeps_outdated=job._config.resume == "keep",
+        is_strict=bool(job._config.strict),
+        salt=digest_of(repr((job._config.seed, job._config.inputs, packed and packed.key[: KEY_DIGEST.stop]))),
         read_later=read_later(),
-        library_settings={} if job.config.checkpoint is None else digests_of_libraries(),
+        library_settings={} if job._config.checkpoint is None else digests_of_libraries(),
     )
     budget = _checked("records_mb", records_mb, integer(0)) << 20
-    records = RecordedResults(budget, max(job.config.num_tasks, 2), program.digest_of_result)
+    records = RecordedResults(budget, max(job._config.num_tasks, 2), program.digest_of_result)
     books = Bookkeeper(program, records)
     try:
         run = job.run_inline if detect(os.environ) is None else job.run_on_ranks
@@ -192,16 +192,16 @@ class _PoolJob(Job):
             ranks,
             **defaults | options | _FIXED,
         )
-        if self.config.check is not None:
+        if self._config.check is not None:
             raise UsageError("'taskgraph check' compares saved variables, and a pool has none: use 'taskgraph chaos'")
         # The tasks only stand for the ranks, which share the calls by themselves.
         needs = ProgramNeeds(
             declines_replacement=True, takes_other_task_count="always", has_movable_tasks=False, results_from="records"
         )
-        self.config = replace(self.config, epochs=None, code_version=None, needs=needs)  # its keys judge edits
+        self._config = replace(self._config, epochs=None, code_version=None, needs=needs)  # its keys judge edits
 
     def run_inline(self, program: PoolProgram, books: Bookkeeper) -> Any:
-        with closing(InlineTask(program, books, has_checkpoints=self.config.checkpoint is not None)) as task:
+        with closing(InlineTask(program, books, has_checkpoints=self._config.checkpoint is not None)) as task:
             self._progress = lambda: OwnProgress("call", task.done)
             self._run(PoolDefinition(self, lambda task_id: task, program, books.records, None))
         return task.result
@@ -212,7 +212,7 @@ class _PoolJob(Job):
             detail = f"{submitted - done} unfinished" if done < submitted else ""
             return OwnProgress("call", done, detail=detail, is_timed=done < submitted)
 
-        with closing(PoolRank(program, books, self.config.num_tasks)) as rank:
+        with closing(PoolRank(program, books, self._config.num_tasks)) as rank:
             self._progress = progress
             self._run(PoolDefinition(self, lambda task_id: PoolTask(rank), program, books.records, rank))
         return program.result_in(self.results[0]) if self.is_main else None
@@ -222,11 +222,11 @@ class _PoolJob(Job):
         if status := self.start():
             raise SystemExit(status)
 
-    def program(self) -> JobDefinition:
+    def _program(self) -> JobDefinition:
         return self._definition
 
     def _own_progress(self, epochs: int) -> OwnProgress:
         return self._progress()
 
     def _reporter(self, launched: Launched | None) -> PoolReporter:
-        return PoolReporter(self.config, launched, own_progress=self._own_progress)
+        return PoolReporter(self._config, launched, own_progress=self._own_progress)

@@ -22,11 +22,11 @@ from taskgraph.testing.functions import run_function
 from taskgraph.testing.loopback import Loopback, LoopbackTransport
 
 if TYPE_CHECKING:
-    from taskgraph.graph.job import Job
+    from taskgraph.graph.base_job import GraphJob
 
 
 @overload
-def run(job: Job, ranks: int = 1) -> int: ...
+def run(job: GraphJob, ranks: int = 1) -> int: ...
 @overload
 def run(
     job: Callable[..., Any], ranks: int = 1, *, args: tuple[Any, ...] = (), timeout_s: float = 60.0, **options: Any
@@ -34,7 +34,7 @@ def run(
 
 
 def run(
-    job: Job | Callable[..., Any],
+    job: GraphJob | Callable[..., Any],
     ranks: int = 1,
     *,
     args: tuple[Any, ...] = (),
@@ -75,9 +75,9 @@ def run(
     ranks = _count(ranks)
     if isinstance(job, FunctionType):
         return run_function(job, args, ranks, timeout_s, options)
-    if not hasattr(job, "program"):
+    if not hasattr(job, "_program"):
         raise UsageError(f"job={job!r} is neither a Job nor a function")
-    program = cast("Job", job).program()
+    program = cast("GraphJob", job)._program()
     refuse_in_one_process(program.config.faults)
     config = program.config
     primaries = program.place(workers_among(ranks, config.backups or 0, config.placement)).primaries

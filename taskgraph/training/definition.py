@@ -21,7 +21,7 @@ from taskgraph.core.stored.same_name import identity_of
 from taskgraph.core.tasks.framework import Framework, ReplicatedState
 from taskgraph.core.tasks.task import Task
 from taskgraph.graph.base_definition import GraphDefinition
-from taskgraph.graph.job import Job
+from taskgraph.graph.base_job import GraphJob
 from taskgraph.ids import Epoch, ReplicatedId, TaskId
 from taskgraph.state.finding.digest import checksum
 from taskgraph.state.objects import seeds
@@ -67,9 +67,9 @@ _interrupted = WeakKeyDictionary[Any, _Attempt]()
 class TrainerDefinition(GraphDefinition):
     """Takes the user's objects as they are now."""
 
-    def __init__(self, trainer: Job, process: TrainingProcess) -> None:
+    def __init__(self, trainer: GraphJob, process: TrainingProcess) -> None:
         load_adapters()
-        training, config = process.training, trainer.config
+        training, config = process.training, trainer._config
         if training.parameters.device.type != "cpu":
             own_device.adopt("torch", training.parameters.device.index or 0)
         settings = ScriptSettings(training, trainer)
@@ -126,7 +126,7 @@ class TrainerDefinition(GraphDefinition):
             share = slice(1 if communicator is None or communicator.rank == 0 else 0)
             self.config = stored.number.choose(partial(conclude, communicator), self._compare, share)
             self._resumer.is_edited = stored.number.is_edited
-            attempt = _Attempt(identity_of(self._job.config), self._began, self._objective)
+            attempt = _Attempt(identity_of(self._job._config), self._began, self._objective)
             _interrupted[self._process.recipe.optimizers[0]] = attempt
 
     def _compare(self, task: TaskId, saved: Mapping[str, int], counts_noise: bool) -> TaskDifferences:

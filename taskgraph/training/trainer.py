@@ -17,7 +17,7 @@ from taskgraph.core.system.origin import add_package_of
 from taskgraph.core.watch.console.reporter import Reporter
 from taskgraph.errors import UsageError
 from taskgraph.graph.base_definition import GraphDefinition
-from taskgraph.graph.job import Job
+from taskgraph.graph.base_job import GraphJob
 from taskgraph.notices import say
 from taskgraph.state.objects import random_state
 from taskgraph.state.registry.adapter import load_adapters
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-class Trainer(Job):
+class Trainer(GraphJob):
     """A job that trains a PyTorch model in parallel, as a plain loop would, to the same bits on any number of ranks.
 
     Every rank creates the same model, optimizer and data, and calls `start`.
@@ -165,7 +165,7 @@ class Trainer(Job):
             raise UsageError("after_eval would never be called: pass eval_data= too")
         super().__init__(name, tasks, random_streams=True, results="all", **arguments.with_defaults(options))
 
-        seed, samples = self.config.seed, arguments.length_of("data", data)
+        seed, samples = self._config.seed, arguments.length_of("data", data)
         batches = BatchPlan(samples, int(batch_size), int(tasks), seed if shuffle else None, bool(drop_last))
         chosen = None if sampler is None else PassSampler(sampler, seed, samples)
         if chosen is not None:
@@ -177,7 +177,7 @@ class Trainer(Job):
             )
         self.model, self.steps_per_pass = model, batches.steps_per_pass
         self.steps = int(steps or (passes or 1) * batches.steps_per_pass)
-        self.config = replace(self.config, epochs=self.steps)
+        self._config = replace(self._config, epochs=self.steps)
         add_package_of(loss)
         self._recipe = Recipe(
             model=model,
@@ -236,15 +236,15 @@ class Trainer(Job):
             with random_state.preserved(), deterministic_kernels() if self._recipe.deterministic else nullcontext():
                 status = super().start()
         except Diverged as error:
-            log.error("job %r failed: %s", self.config.name, error)
-            return PROGRAM_END.noted(self.config.name, 1)
+            log.error("job %r failed: %s", self._config.name, error)
+            return PROGRAM_END.noted(self._config.name, 1)
         finally:
             self._is_running = False
             if self._process is not None:
                 self._process.reset()
         if status == 0 and self._encoded is None:
             log.warning("the trained model has not reached this rank: use it only where trainer.is_main is true")
-        if self._is_main and self.config.progress != "off":
+        if self._is_main and self._config.progress != "off":
             say(f"after step {self.step}: " + ", ".join(f"{name} {value:.4g}" for name, value in self.metrics.items()))
         return status
 
@@ -279,9 +279,9 @@ class Trainer(Job):
         )
 
     def _reporter(self, launched: Launched | None) -> Reporter:
-        return Reporter(self.config, launched, own_progress=self._own_progress, epoch_name="step")
+        return Reporter(self._config, launched, own_progress=self._own_progress, epoch_name="step")
 
-    def program(self) -> JobDefinition:
+    def _program(self) -> JobDefinition:
         """Return the job for the engine."""
         from taskgraph.training.definition import TrainerDefinition
 
@@ -290,7 +290,7 @@ class Trainer(Job):
     def _program_for_replay(self, file_format: int) -> JobDefinition:
         from taskgraph.training.first_graph import FirstLearner
 
-        return self.program() if file_format > 1 else GraphDefinition(self, partial(FirstLearner, self._new_process()))
+        return self._program() if file_format > 1 else GraphDefinition(self, partial(FirstLearner, self._new_process()))
 
     def _new_process(self) -> TrainingProcess:
         from taskgraph.training.process import TrainingProcess
@@ -301,5 +301,5 @@ class Trainer(Job):
         training = Training(self._recipe)
         for parameter in training.parameters.by_name.values():
             parameter.grad = None
-        self._process = TrainingProcess(training, self, is_strict=bool(self.config.strict))
+        self._process = TrainingProcess(training, self, is_strict=bool(self._config.strict))
         return self._process

@@ -147,7 +147,7 @@ def test_a_mistake_of_configuration_names_option_and_value(options, said):
 def test_options_come_from_the_environment_and_arguments_rule(monkeypatch):
     monkeypatch.setenv("TASKGRAPH_BACKUPS", "3")
     monkeypatch.setenv("TASKGRAPH_SEED", "4")
-    config = tg.Job("job", num_tasks=1, seed=5).config
+    config = tg.Job("job", num_tasks=1, seed=5)._config
     assert (config.backups, config.seed) == (3, 5)
 
 
@@ -203,7 +203,7 @@ def test_any_integer_is_a_number_of_ranks():
 
 @pytest.mark.parametrize(("ranks", "backups", "has"), [(2, 2, "only 1"), (1, 2, "none")])
 def test_too_few_ranks_for_the_backups_are_a_warning_that_says_how_many_there_are(caplog, ranks, backups, has):
-    lay_out(job_of(idle, backups=backups).config, Site(0, "r", ("a", "b")[:ranks], ("m",) * ranks))
+    lay_out(job_of(idle, backups=backups)._config, Site(0, "r", ("a", "b")[:ranks], ("m",) * ranks))
     assert f"there are too few ranks for backups={backups}: at least one task has {has}" in caplog.text
 
 

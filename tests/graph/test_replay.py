@@ -86,7 +86,7 @@ def record(build, directory, wanted, ranks=1):
 
 
 def play(build, replay):
-    player = Player(job_of(build).program(), replay)
+    player = Player(job_of(build)._program(), replay)
     player.run()
     return "\n".join(player.report())
 

@@ -28,7 +28,7 @@ def start(job: Job) -> int:
 
 
 def _run(job: Job, communicator) -> int:
-    program = job.program()
+    program = job._program()
     config = program.config
     size, rank = communicator.size, communicator.rank
     word = memoryview(bytearray(8)).cast("q")

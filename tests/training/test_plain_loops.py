@@ -115,7 +115,7 @@ def test_a_process_adds_gradients_along_the_tree_of_a_collective_in_any_order(or
 
     right, tasks = tree(0, len(order)), len(order)
     trainer = tg.Trainer(model, torch.optim.SGD(model.parameters()), x, loss, batch_size=tasks, tasks=tasks, steps=1)
-    training = trainer.program()._process.training
+    training = trainer._program()._process.training
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(gradients, "CHUNK_ON_CPU", 1 if are_large else 100)
         sums = gradients.Gradients(training.parameters, training.layout, order)

@@ -296,6 +296,6 @@ def test_the_replay_of_a_task_has_its_bits_although_the_job_ran_others_beside_it
         )
 
     assert trainer(checkpoint=tmp_path, replay=f"{task}:{task}-2").start() == 0
-    player = Player(trainer().program(), TaskReplay.read(str(next(tmp_path.rglob("*.replay")))))
+    player = Player(trainer()._program(), TaskReplay.read(str(next(tmp_path.rglob("*.replay")))))
     player.run()
     assert "the same bits" in next(player.report())

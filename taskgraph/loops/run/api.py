@@ -83,7 +83,7 @@ class _LoopJob(BaseJob):
         return task.steps_before if task.is_in_loop else None
 
     def _reporter(self, launched: Launched | None) -> Reporter:
-        return Reporter(self.config, launched, self._position)
+        return Reporter(self._config, launched, self._position)
 
     def _position(self) -> JobPosition:
         """Return the progress of the first unfinished task in this process. Backups do not run, and are ignored."""
@@ -104,7 +104,7 @@ class _RunDefinition(LoopDefinition):
     calls_mpi = "from their own threads"
 
     def __init__(self, job: _LoopJob, build: Callable[[TaskId], object]) -> None:
-        super().__init__(job.config, build)
+        super().__init__(job._config, build)
         self._job, self.code, self.watched = job, job.code, WatchedTasks(job.made)
 
     def agree(self, communicator: Intracomm | None) -> None:
@@ -266,18 +266,18 @@ def _configure(program: Program, tasks: int | None, name: str | None, options: d
     name = from_environment("name", os.environ) if name is None else name
     tasks = from_environment("num_tasks", os.environ) if tasks is None else tasks
     job = _LoopJob(name or program.name, 1 if tasks is None else tasks, **options)
-    if job.config.given_checkpoint is not None and name is None and job.config.check is None:
+    if job._config.given_checkpoint is not None and name is None and job._config.check is None:
         raise UsageError("checkpoint= needs name= or TASKGRAPH_NAME: the next run finds the checkpoint by that name")
     # The number of tasks depends on options that may come from the environment, and only a constructed job has read
     # those. So the job is built a second time.
-    if tasks is None or job.config.checkpoint is not None:
-        job = _LoopJob(name or program.name, tasks or _number_of_tasks(job.config), **options)
-    if job.config.checkpoint is not None and options.get("inputs") is None:
-        job.config = replace(job.config, inputs=(ARGUMENTS, *program.inputs()))
-    config = job.config
+    if tasks is None or job._config.checkpoint is not None:
+        job = _LoopJob(name or program.name, tasks or _number_of_tasks(job._config), **options)
+    if job._config.checkpoint is not None and options.get("inputs") is None:
+        job._config = replace(job._config, inputs=(ARGUMENTS, *program.inputs()))
+    config = job._config
     if config.num_tasks > MOST_TASKS:
         raise UsageError(f"tasks={config.num_tasks} is out of bounds: 1 to {MOST_TASKS}")
-    job.config = replace(config, protect_every=1)
+    job._config = replace(config, protect_every=1)
     return job
 
 
@@ -285,16 +285,16 @@ def _start(stack: ExitStack, job: _LoopJob, program: Program) -> int:
     """Run the job, and return its exit status. Closing `stack` restores the process for the calling script."""
 
     def build(task_id: TaskId) -> LoopTask:
-        task = job.made[task_id] = LoopTask(task_id, program, job.config)
+        task = job.made[task_id] = LoopTask(task_id, program, job._config)
         return task
 
-    job.set_task_builder(build)
-    job.private, program.reporter.is_strict = program.private, bool(job.config.strict)
-    if job.config.checkpoint is not None or job.config.supervised is not None:
+    job._build = build
+    job.private, program.reporter.is_strict = program.private, bool(job._config.strict)
+    if job._config.checkpoint is not None or job._config.supervised is not None:
         of_script = random_state.digest_of_seeded(with_python=seeds.is_seeded())
         job.code = UserCode({"the function": program.function, **program.owner, **program.given}, seeds=of_script)
-    if job.config.checkpoint is not None:
-        job.provenance = program.provenance = Provenance(program.function, program.given.values(), job.config)
+    if job._config.checkpoint is not None:
+        job.provenance = program.provenance = Provenance(program.function, program.given.values(), job._config)
     for forget in (stop_recording, allow_files, allow_world, remove_temporary, seeds.watch):
         stack.callback(forget)
     seeds.stop_watching()

@@ -81,19 +81,19 @@ class _Process:
 
     def _start(self, frame: types.FrameType, options: Mapping[str, Any], code: UserCode) -> None:
         job = StepsJob(options, number_of_ranks())
-        if self.asked is not None and self.asked[0] != identity_of(job.config):
+        if self.asked is not None and self.asked[0] != identity_of(job._config):
             raise UsageError(
                 f"tg.resuming() used the checkpoint location and job name {self.asked[0]}, but tg.steps uses "
-                f"{identity_of(job.config)}: pass the same name= and checkpoint= to both"
+                f"{identity_of(job._config)}: pass the same name= and checkpoint= to both"
             )
-        expected = likely(job.config, of_any_command=True)
+        expected = likely(job._config, of_any_command=True)
         self.files.configure(with_absolute_place(expected))  # they look at the store later, and a step may chdir
         self.files.begin_loop()  # before the engine opens files of its own
         if self.asked is None:
             will_resume(expected)
         if (finished := finished_run(expected)) is not None:
             end_if_unchanged(finished, expected, self.files)
-        if job.config.check is not None:
+        if job._config.check is not None:
             align_arrays(Zeros.ALL)
         begin_steps()
         note_exit_status()
@@ -350,7 +350,7 @@ def resuming(**options: Any) -> bool:
     """
     if _process.session is not None:
         return _process.session.state.has_resumed
-    config = StepsJob(options, number_of_ranks()).config
+    config = StepsJob(options, number_of_ranks())._config
     if _process.asked is None or _process.asked[0] != identity_of(config):
         expected = likely(config, of_any_command=True)
         _process.asked = identity_of(config), will_resume(expected)

@@ -62,24 +62,24 @@ class StepsJob(BaseJob):
             raise UsageError(f"other_ranks={other_ranks!r:.60}: pass True, or rules such as {{'u': tg.split(0)}}")
         name = options.pop("name", None) or from_environment("name", os.environ) or _name_of_script()
         super().__init__(name, ranks, **options)
-        config = self.config
+        config = self._config
         inputs = (ARGUMENTS,) if config.checkpoint is not None and options.get("inputs") is None else config.inputs
         # A check waits for its checkpoint before the next step. With backups that would be forever, because a
         # boundary is written once it is safe, and only the next boundary tells that.
         backups = 0 if config.check is not None else config.backups and min(config.backups, ranks - 1)
-        self.config = replace(config, protect_every=1, inputs=inputs, backups=backups)
+        self._config = replace(config, protect_every=1, inputs=inputs, backups=backups)
         self.checkpoint_steps = None if config.checkpoint_every == "auto" else config.checkpoint_every
         if self.checkpoint_steps is not None or config.check is not None:  # the engine would count boundaries
-            self.config = replace(self.config, checkpoint_every="auto", checkpoint_every_s=NEVER_S)
+            self._config = replace(self._config, checkpoint_every="auto", checkpoint_every_s=NEVER_S)
         self.has_kept_steps, self.survival = False, ""
         self.position: Callable[[], JobPosition] | None = None
 
-    def program(self) -> JobDefinition:
+    def _program(self) -> JobDefinition:
         """Return the configured job."""
         return self.definition
 
     def _reporter(self, launched: Launched | None) -> Reporter:
-        reporter = _Reporter(self.config, launched, self.position)
+        reporter = _Reporter(self._config, launched, self.position)
         reporter.job = self
         return reporter
 

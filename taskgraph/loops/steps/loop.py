@@ -219,7 +219,7 @@ class Loop:
     @counts_as("saving")
     def measure(self) -> None:
         """Update the sizes of the variables, for the report."""
-        if self._session.job.config.watch:
+        if self._session.job._config.watch:
             with self._spending(None):
                 self._session.watched.sizes.update(self._state.sizes)
 
@@ -287,7 +287,7 @@ class Loop:
             if saved is None and not self._place:
                 growth = self._state.growth()
                 session.claim(nbytes + growth.certain, shared + growth.shared)
-            batching = None if session.job.config.checkpoint is None else self._items.batching()
+            batching = None if session.job._config.checkpoint is None else self._items.batching()
             self._start = (
                 Start.of((), self._state)
                 ._replace(batching=batching and tuple(batching), code=self._digests_of_code())
@@ -300,7 +300,7 @@ class Loop:
     def _digests_of_code(self) -> Mapping[str, str]:
         """Return `Start.code`. That of an outermost loop covers the loops within it."""
         known, key = self._session.code_of_loops, (self._frame.f_code, self._head)
-        if key not in known and self._outer is None and self._session.job.config.checkpoint is not None:
+        if key not in known and self._outer is None and self._session.job._config.checkpoint is not None:
             from taskgraph.state.inputs.evidence import (
                 digests_of_loop,  # only jobs with checkpoints pay for this import
             )
@@ -315,7 +315,7 @@ class Loop:
         if self._outer is None:
             now = self._digests_of_code()
             edited = [name.rpartition(": ")[2] for name in differing(start.code, now, only_common=True)]
-            is_read = (lambda path: False) if self._session.job.config.resume == "keep" else reads_of_loop(self._code)
+            is_read = (lambda path: False) if self._session.job._config.resume == "keep" else reads_of_loop(self._code)
             if (why := Merge(self._state, start).read_edits(edited, is_read)) and (stored := self._session.job._stored):
                 raise stored.number.refuse_late(why)
 
@@ -412,9 +412,9 @@ class Loop:
     def _drawn(self) -> Literal["refuse", "keep"] | None:
         """Return what to do about data that begins differently after an edit. None: it cannot have been drawn anew."""
         session = self._session
-        if session.job.config.resume == "changed" or not (session.has_drawn or seeds.has_unseeded_generator()):
+        if session.job._config.resume == "changed" or not (session.has_drawn or seeds.has_unseeded_generator()):
             return None
-        return "keep" if session.job.config.resume == "keep" else "refuse"
+        return "keep" if session.job._config.resume == "keep" else "refuse"
 
     def _restore_values(self, mark: Mark) -> None:
         session, edit = self._session, self._session.state.edit
@@ -503,7 +503,7 @@ class Loop:
     def _take(self, *, is_over: bool = False) -> Mark:
         """Return the mark of this loop as it is now. Its arrays are those of the program."""
         with self._refusals():
-            state = self._state.take(is_readable=self._session.job.config.checkpoint is not None)
+            state = self._state.take(is_readable=self._session.job._config.checkpoint is not None)
         for gap in self._state.unsaved_changes(has_steps=self.count.step > 0):
             note_gap(gap)
         return self._mark(state, is_over=is_over)

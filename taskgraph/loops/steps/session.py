@@ -147,7 +147,7 @@ class Session:
     def __init__(
         self, job: StepsJob, function: types.FunctionType, files: OutputFiles, code: UserCode, awaited: str | None
     ) -> None:
-        config = job.config
+        config = job._config
         provenance = None if config.checkpoint is None else Provenance(function, (), config, files.written_by_steps)
         self.job, self.files = job, files
         self.member = StepsMember(0, StepsOptions())  # `start` replaces it, once the rank and the hosts are known
@@ -201,7 +201,7 @@ class Session:
         self.state.note_start()
         with self._in_engine(may_call=True):
             self._engine.next_epoch()
-        config, edit, is_resuming = self.job.config, self.state.edit, self.saved is not None
+        config, edit, is_resuming = self.job._config, self.state.edit, self.saved is not None
         options = StepsOptions(
             checkpoint_steps=self.job.checkpoint_steps,
             max_lost_s=config.max_lost_s,
@@ -469,7 +469,7 @@ class Session:
                 self._stop(waits=waits)
             case do.FailJob(status, is_resuming):
                 files.leave()
-                engine.call(partial(fail, engine, self.job.config, status, is_repeated=is_resuming))
+                engine.call(partial(fail, engine, self.job._config, status, is_repeated=is_resuming))
             case do.Refuse(why):
                 engine.call(partial(_raise, UsageError(why)))
             case do.FlushFiles():
@@ -518,7 +518,7 @@ class Session:
                 yield
         except JobOver as over:
             if not over.status and self.saved is not None:  # the program had ended on all ranks when one was killed
-                meet = partial(meet_after_job, self.job.config.num_tasks)
+                meet = partial(meet_after_job, self.job._config.num_tasks)
                 self.files.start(meet, resumes=True, is_first_rank=self.meetings.rank == 0)
                 say(*self.files.restore(self.saved.outputs, self.saved.files, meet, is_edited=False))
                 self.files.conclude()
@@ -533,7 +533,7 @@ class Session:
 
     def claim(self, nbytes: int, shared: int) -> None:
         """End the job unless this host has room for snapshots of `nbytes` bytes, of which `shared` are shared."""
-        engine, config, hosts = self._engine, self.job.config, len(set(self._engine.ctx._messenger.hosts))
+        engine, config, hosts = self._engine, self.job._config, len(set(self._engine.ctx._messenger.hosts))
         shared = 0 if engine.shared_memory is None else shared
         with self._in_engine():
             engine.call(partial(large_state.claim, engine.memory, nbytes - shared, config, hosts))
@@ -557,7 +557,7 @@ class Session:
         return Resumption(
             is_new_run=self.saved.origin.get("run") != self.state.origin.get("run"),
             is_edited=bool(edit.is_edited or edit.is_extended or edit.environment or edit.of_other_ranks),
-            option=self.job.config.resume,
+            option=self.job._config.resume,
             moves=[*filter(None, [of_run]), *(Relocation(old, new) for old, new in moves.items())],
             written_by_steps=self.files.written_by_steps,
         )
@@ -608,7 +608,7 @@ class Session:
         return self.member.amend_stop(stopped, next(iter(self.verdict.brief()), None))
 
     def _load(self, parts: Sequence[Stored], from_file: bool) -> None:
-        self.state.load(parts, self.job.config, self.meetings.rank, from_file=from_file)
+        self.state.load(parts, self.job._config, self.meetings.rank, from_file=from_file)
         self.job.has_kept_steps = self.state.current.has_returned
         self.watched.is_replaying = self.state.has_resumed
 
@@ -620,7 +620,7 @@ class _StepsDefinition(LoopDefinition):
 
     def __init__(self, session: Session, provenance: Provenance | None, code: UserCode, awaited: str | None) -> None:
         super().__init__(
-            session.job.config, lambda task: session._engine if task == session.meetings.rank else Backup()
+            session.job._config, lambda task: session._engine if task == session.meetings.rank else Backup()
         )
         self._session, self._provenance, self.watched = session, provenance, session.watched
         self.code, self._awaited = code, awaited
@@ -628,7 +628,8 @@ class _StepsDefinition(LoopDefinition):
     def agree(self, communicator: Intracomm | None) -> None:
         job = self._session.job
         if job._stored is not None:
-            self.config = job.config = job._stored.number.choose(partial(conclude, communicator), awaited=self._awaited)
+            job._config = job._stored.number.choose(partial(conclude, communicator), awaited=self._awaited)
+            self.config = job._config
             self._session.files.configure(with_absolute_place(self.config))
         self.code = UserCode()  # it would keep the frame and the items alive
 

@@ -36,6 +36,7 @@ from taskgraph.core.system.libraries import imported_libraries
 from taskgraph.core.system.origin import is_installed, is_of_installed_library, is_of_program, own_work, source_files
 from taskgraph.core.system.surroundings import versions
 from taskgraph.core.system.volatile import stamp_of_today
+from taskgraph.old_paths import bases_in_digests
 from taskgraph.state.finding.digest import checksum
 from taskgraph.state.inputs.read_values import ValueReader
 from taskgraph.state.objects import random_state
@@ -62,7 +63,7 @@ def describe_code(reached: Globals, texts: Mapping[CodeType, str]) -> dict[str, 
         parts[str(names.get("__name__")), code.co_qualname].add(texts.get(code) or ascii(_content(code)))
     for cls in reached.classes.values():  # the names of the methods count, since a new one may override a base's
         methods = sorted(name for name, one in vars(cls).items() if callable(one) or type(one) is property)
-        parts[cls.__module__, cls.__qualname__].add(ascii(([base.__name__ for base in cls.__mro__], methods)))
+        parts[cls.__module__, cls.__qualname__].add(ascii((bases_in_digests(cls), methods)))
     sources = dict(source_files({module for module, _ in parts}))
     return {
         f"{module}.{name}".removeprefix("__main__."): ReadCode(

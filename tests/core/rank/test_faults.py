@@ -81,9 +81,9 @@ def test_faults_are_read_as_they_are_written(some):
 def test_a_driver_may_be_given_faults_as_values_or_as_text():
     one, other = kill_at(rank=3, epoch=5), kill_host(1, epoch=7, phase="send.middle", or_later=True)
     job = tg.Job("faulty", 2, faults=[one, other])
-    assert job.config.faults == "kill rank=3 epoch=5 phase=compute; kill-host host=1 epoch=7+ phase=send.middle"
-    assert tg.Job("faulty", 2, faults=one).config.faults == str(one)
-    assert tg.Job("faulty", 2, faults="seed=17 kills=3 hosts=yes").config.faults == "seed=17 kills=3 hosts=yes"
+    assert job._config.faults == "kill rank=3 epoch=5 phase=compute; kill-host host=1 epoch=7+ phase=send.middle"
+    assert tg.Job("faulty", 2, faults=one)._config.faults == str(one)
+    assert tg.Job("faulty", 2, faults="seed=17 kills=3 hosts=yes")._config.faults == "seed=17 kills=3 hosts=yes"
 
 
 @pytest.mark.parametrize(

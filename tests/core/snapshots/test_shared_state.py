@@ -50,7 +50,7 @@ class Outcome(NamedTuple):
 def run(path, task, **options):
     job = tg.Job("shared", num_tasks=TASKS, epochs=EPOCHS, backups=1, protect_every=1, **options)
     job.set_task_builder(lambda task_id: task())
-    program, network, wires = job.program(), Loopback(len(HOSTS)), []
+    program, network, wires = job._program(), Loopback(len(HOSTS)), []
     program.runs_in_threads()
     decision = initial_decision(dict(enumerate(HOSTS)), assign(TASKS, HOSTS, 1, program.config.placement))
     hosts = {host: SlotDir.create(path / host) for host in set(HOSTS)}

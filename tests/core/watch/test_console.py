@@ -236,7 +236,7 @@ def test_a_stream_that_fails_in_a_way_of_its_own_ends_the_progress_and_not_the_j
     progress.update(1, 3)
     progress.close()
     monkeypatch.setattr(sys, "stderr", tee)
-    config = tg.Job("failing", 1, progress="off").config
+    config = tg.Job("failing", 1, progress="off")._config
     Reporter(config, None).failed(Ending(status=1, message="boom"))
 
 

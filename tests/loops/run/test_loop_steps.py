@@ -95,7 +95,7 @@ def test_a_test_may_run_a_function_and_kill_a_process():
 
 def test_the_progress_is_that_of_tasks_that_have_begun():
     job = _LoopJob("early", 2)
-    job.made = {task: LoopTask(task, Program(lambda comm: None, ()), job.config) for task in range(2)}
+    job.made = {task: LoopTask(task, Program(lambda comm: None, ()), job._config) for task in range(2)}
     assert job._position().done == 0
     job.made[1].count, job.made[1].thread.is_done = Count(9, 9), True  # task 0 is a backup
     assert job._position().done == 9
