@@ -171,10 +171,10 @@ def _lines_of_task(store: CheckpointStore, manifest: Manifest, task: int, most: 
         parts = zip(head.parts, head.lengths, strict=True)
         yield f"  task {task}: " + "; ".join(f"{part.describe()} ({length} bytes)" for part, length in parts)
         return
-    where = "format 2, which only the program can read" if head.format < 3 else f"step {values.step}"
+    where = "format 2, which only the program can read" if head.format < 3 else f"step {values._step}"
     where = f"epoch {head.boundary}" if OBJECTS in head.parts else where
     yield f"  task {task}: {where}, {sum(head.lengths):,} bytes"
-    rows = [row for name, node in values.table.items() for row in leaves(name, node)]
+    rows = [row for name, node in values._table.items() for row in leaves(name, node)]
     shown = rows if most is None else sorted(rows, key=lambda row: -bytes_of(row[1]))[:most]
     width = max((len(path) for path, _ in shown), default=0)
     for path, node in shown:

@@ -28,7 +28,7 @@ def arrays_of(values: Mapping[str, Any], paths: Sequence[str]) -> Arrays:
     found = {}
     for path in paths or values:
         try:
-            below = values.arrays(path) if isinstance(values, Values) else {"": _as_array(values[path])}
+            below = values._arrays(path) if isinstance(values, Values) else {"": _as_array(values[path])}
         except KeyError as error:
             raise UsageError(f"the checkpoint has no value {error.args[0]}: see taskgraph checkpoint show") from None
         for rest, array in below.items():

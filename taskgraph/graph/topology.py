@@ -1,7 +1,7 @@
 """Topologies: named relations between tasks, for the common shapes.
 
 A linkage returns the neighbors of a task in an epoch. A topology is a set of named linkages, and checks that it fits
-the number of tasks. Every linkage here is `Static`: it is called only once for each task.
+the number of tasks. Every linkage here is the same in all epochs, so it is called only once for each task.
 
 Examples
 --------
@@ -33,7 +33,7 @@ from taskgraph.core.tasks.linkage import Linkage, Static
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 
-__all__ = ["Adjacency", "Full", "Grid", "Hypercube", "Linkage", "Ring", "Star", "Static", "Topology", "Tree"]
+__all__ = ["Adjacency", "Full", "Grid", "Hypercube", "Ring", "Star", "Topology", "Tree"]
 
 
 class Topology(Protocol):

@@ -114,7 +114,7 @@ def _run_main(rank: MessageSocket[messages.FromMain, messages.ToMain], setup: me
         with ScriptDefinitions(contents.definitions):
             _connect_to_modules(setup, contents)
             executor = RemoteExecutor(rank, setup, host, settings)
-            end = executor.end
+            end = executor._end
             result = call_main(main, executor, setup.generators)
             message = messages.MainEnded(outcome_of(b"", result, classes_among(contents.definitions)), [])
     except BaseException as error:

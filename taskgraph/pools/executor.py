@@ -56,11 +56,6 @@ class PoolExecutor(PoolMethods):
     ----------
     **origin
         Further fields of `CallOrigin`.
-
-    Attributes
-    ----------
-    mistake
-        The error that ends the job, even if ``main`` catches it.
     """
 
     def __init__(self, setup: ExecutorSetup, **origin: Any) -> None:
@@ -77,36 +72,37 @@ class PoolExecutor(PoolMethods):
         self._series_read: set[int] = set()
         self._advanced = OrderedDict[int, tuple[object, int]]()
         self._files = FilesOfCalls(setup)
-        self.setup, self.findings = setup, GapReporter(is_strict=setup.is_strict)
-        self.submitted = 0
-        self.mistake: UsageError | None = None
+        self._setup, self._findings = setup, GapReporter(is_strict=setup.is_strict)
+        self._submitted = 0
+        self._mistake: UsageError | None = None
+        """The error that ends the job, even if ``main`` catches it."""
 
     @abstractmethod
-    def start(self, submissions: Sequence[Submission]) -> list[CallFuture]:
+    def _start(self, submissions: Sequence[Submission]) -> list[CallFuture]:
         """Start calls."""
 
-    def cancel(self, futures: list[CallFuture], *, even_if_running: bool = False) -> None:
+    def _cancel(self, futures: list[CallFuture], *, even_if_running: bool = False) -> None:
         """Cancel those calls that have not started. With `even_if_running`, drop the outcomes of the others."""
         for future in futures:
-            future.is_wanted = False
+            future._is_wanted = False
 
     def join(self) -> None:
         """Wait for all calls, except those that ``main`` has tried to cancel."""
 
-    def wait_for_room(self) -> None:
+    def _wait_for_room(self) -> None:
         """Wait while the unfinished calls take much memory."""
 
-    def new_series(self) -> CallSeries:
+    def _new_series(self) -> CallSeries:
         """Begin the next map."""
         if self._is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
-        if self.mistake is not None:
-            raise self.mistake
+        if self._mistake is not None:
+            raise self._mistake
         return CallSeries(next(self._numbers), self._origin, self._seed())
 
     def _seed(self) -> int:
         """Return the seed of a map. If ``main`` may have seeded a generator, it follows from the state of that."""
-        seeds = self.setup.seeds
+        seeds = self._setup.seeds
         if not (names := seeds.of_main - {OWN}):
             return seeds.job
         states = [(name, state) for name, state in sorted(random_state.positions().items()) if name in names]
@@ -114,8 +110,8 @@ class PoolExecutor(PoolMethods):
 
     def submit(self, fn: Callable[..., _Result], /, *args: Any, **kwargs: Any) -> Future[_Result]:
         """Schedule ``fn(*args, **kwargs)`` with the values that the arguments have now."""
-        submission = self.new_series().pack(fn, args, kwargs)
-        return self.start([submission])[0]
+        submission = self._new_series().pack(fn, args, kwargs)
+        return self._start([submission])[0]
 
     def map(
         self,
@@ -147,7 +143,7 @@ class PoolExecutor(PoolMethods):
             iterables = iterables[:1]
         deadline = None if timeout is None else time.monotonic() + timeout
         is_passive = buffersize is None and all(type(iterable) in _PASSIVE for iterable in iterables)
-        calls = _packed(self.new_series(), fn, zip(*iterables, strict=False), is_passive)
+        calls = _packed(self._new_series(), fn, zip(*iterables, strict=False), is_passive)
         results = self._results(deque(self._start_all(itertools.islice(calls, buffersize))), calls, deadline)
         if callback is not None:
             values = []
@@ -157,23 +153,23 @@ class PoolExecutor(PoolMethods):
             results = (value for value in values)
         return MapResults(results)
 
-    def submit_all(self, function: Callable[..., Any], iterable: Iterable[Any], *, star: bool) -> list[CallFuture]:
+    def _submit_all(self, function: Callable[..., Any], iterable: Iterable[Any], *, star: bool) -> list[CallFuture]:
         """Submit a map. With `star`, each item is a sequence of arguments."""
         items = iterable if star else zip(iterable)
-        return self._start_all(_packed(self.new_series(), function, items, type(iterable) in _PASSIVE))
+        return self._start_all(_packed(self._new_series(), function, items, type(iterable) in _PASSIVE))
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Refuse further calls."""
         self._is_shut_down = True
 
-    def note_read(self, failure: CallOutcome) -> None:
+    def _note_read(self, failure: CallOutcome) -> None:
         """Note that ``main`` has seen a failure. It counts as handled once ``main`` submits another call."""
         self._unread_failures.pop(failure.key, None)
         self._series_read.add(_series_of(failure.key))
         if not failure.is_reused:
             self._read_failures.append(failure)
 
-    def raise_unread_failure(self) -> None:
+    def _raise_unread_failure(self) -> None:
         """Raise UsageError if ``main`` has ignored a failure, as it does by a bare ``pool.map(f, items)``.
 
         A map ends at its first exception, or where ``main`` leaves it, so its later failures do not count. Nor do those
@@ -182,15 +178,15 @@ class PoolExecutor(PoolMethods):
         unread = [
             entry
             for key, entry in sorted(self._unread_failures.copy().items())
-            if entry[0].is_wanted and _series_of(key) not in self._series_read
+            if entry[0]._is_wanted and _series_of(key) not in self._series_read
         ]
         if unread:
             future, name = unread[0]
             raise UsageError(
                 f"main has not read the failure of {counted(len(unread), 'call')}. To get such an exception, use "
                 "list(pool.map(...)) or future.result(). To ignore it, call future.exception(). The first was in "
-                f"{name}: {traceback.format_exception_only(future.peek())[0].rstrip()}"
-            ) from future.peek()
+                f"{name}: {traceback.format_exception_only(future._peek())[0].rstrip()}"
+            ) from future._peek()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _AbsentPool, ()
@@ -200,29 +196,29 @@ class PoolExecutor(PoolMethods):
         for call in calls:
             batch.append(call)
             if time.monotonic() > sent_at + _BATCH_S:
-                futures += self.start(batch)
-                self.wait_for_room()
+                futures += self._start(batch)
+                self._wait_for_room()
                 batch, sent_at = [], time.monotonic()
-        return futures + self.start(batch) if batch else futures
+        return futures + self._start(batch) if batch else futures
 
     def _results(
         self, futures: deque[CallFuture], further: Iterator[Submission], deadline: float | None
     ) -> Generator[Any, None, None]:
-        self._series_read.update(_series_of(future.key) for future in itertools.islice(futures, 1))
+        self._series_read.update(_series_of(future._key) for future in itertools.islice(futures, 1))
         try:
             while futures:
                 result = futures[0].result(None if deadline is None else deadline - time.monotonic())
                 futures.popleft()
                 if (call := next(further, None)) is not None:
-                    futures += self.start([call])
+                    futures += self._start([call])
                 yield result
         finally:
-            self.cancel(list(futures), even_if_running=True)
+            self._cancel(list(futures), even_if_running=True)
 
     def _announce(self, submissions: Sequence[Submission], calls: list[PackedCall]) -> SubmitCalls:
         """Return the message for new calls. Only one thread at a time may call this."""
         self._files.look()
-        self.submitted += len(calls)
+        self._submitted += len(calls)
         traits = {one.call.key[KEY_TRAITS]: one.traits for one in submissions}
         traits = {key: value for key, value in traits.items() if key not in self._sent_traits}
         self._sent_traits.update(traits)
@@ -231,17 +227,17 @@ class PoolExecutor(PoolMethods):
     def _complete(self, future: CallFuture, outcome: CallOutcome, submission: Submission) -> None:
         """Set the result or the exception of a future."""
         if outcome.effects is not None and (mistake := self._mistake_in(outcome.effects, submission)):
-            self.mistake = self.mistake or UsageError(mistake)
+            self._mistake = self._mistake or UsageError(mistake)
             future.set_exception(UsageError(mistake))
             return
         if outcome.kind != "returned":
-            future.failure = outcome
+            future._failure = outcome
             self._unread_failures[outcome.key] = future, submission.name
             future.set_exception(error_in(outcome, submission.name, submission.classes))
             return
         try:
             if outcome.is_reused and (gap := self._files.lost_by_reusing(outcome.key)):
-                self.findings.report(gap)
+                self._findings.report(gap)
             result = load_result(outcome.value, submission.classes)
         except Exception as error:
             future.set_exception(error)
@@ -257,7 +253,7 @@ class PoolExecutor(PoolMethods):
         for index, state, name in effects.advanced:
             generator = submission.generators[index]
             _, earlier = self._advanced.get(id(generator), (None, None))
-            if earlier == state or (earlier is not None and OWN not in self.setup.seeds.of_main):
+            if earlier == state or (earlier is not None and OWN not in self._setup.seeds.of_main):
                 return (
                     f"a call of {submission.name} and an earlier call each drew from a copy of the same generator "
                     f"{name or f'({type(generator).__name__})'}, so the random numbers repeat. {SPAWN}"
@@ -277,7 +273,7 @@ class _AbsentPool(PoolMethods):
     def submit(self, *args: Any, **kwargs: Any) -> NoReturn:
         raise UsageError("only main can use the pool: use a loop or the built-in map within a call")
 
-    submit_all = join = new_series = submit  # cloudpickle sends ``pool.map`` as the function of the real class
+    _submit_all = join = _new_series = submit  # cloudpickle sends ``pool.map`` as the function of the real class
 
 
 def _series_of(key: CallKey) -> int:

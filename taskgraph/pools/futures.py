@@ -16,44 +16,37 @@ _Result = TypeVar("_Result")
 class FutureOwner(Protocol):
     """What a future needs from its executor."""
 
-    def cancel(self, futures: list[CallFuture], *, even_if_running: bool = False) -> None:
+    def _cancel(self, futures: list[CallFuture], *, even_if_running: bool = False) -> None:
         """Cancel those calls that have not started."""
 
-    def note_read(self, failure: CallOutcome) -> None:
+    def _note_read(self, failure: CallOutcome) -> None:
         """Note that ``main`` has seen a failure."""
 
 
 class CallFuture(Future[Any]):
-    """The future of a call.
+    """The future of a call."""
 
-    Attributes
-    ----------
-    failure
-        The outcome of a failed call, until ``main`` has seen it.
-    has_started
-        Whether the call is known to have started.
-    is_wanted
-        False once ``main`` has tried to cancel it.
-    """
-
-    failure: CallOutcome | None = None
-    has_started = False
-    is_wanted = True
+    _failure: CallOutcome | None = None
+    """The outcome of a failed call, until ``main`` has seen it."""
+    _has_started = False
+    """Whether the call is known to have started."""
+    _is_wanted = True
+    """False once ``main`` has tried to cancel it."""
 
     def __init__(self, owner: FutureOwner, key: CallKey) -> None:
         super().__init__()
-        self._owner, self.key = owner, key
+        self._owner, self._key = owner, key
 
     def running(self) -> bool:
         """Return whether the call has started, and has not ended."""
-        return self.has_started and not self.done()
+        return self._has_started and not self.done()
 
     def cancel(self) -> bool:
         """Cancel the call unless it is running or done. In any case, the pool will no longer wait for it."""
-        self._owner.cancel([self])
+        self._owner._cancel([self])
         return self.cancelled()
 
-    def confirm_cancel(self) -> None:
+    def _confirm_cancel(self) -> None:
         """Mark the call as cancelled, and wake those who wait for it."""
         super().cancel()
         self.set_running_or_notify_cancel()
@@ -63,19 +56,19 @@ class CallFuture(Future[Any]):
         try:
             return super().result(timeout)
         except BaseException as error:
-            if self.failure is not None and error is self.peek():
+            if self._failure is not None and error is self._peek():
                 self.exception()
             raise
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """Return the exception, or None."""
         error = super().exception(timeout)
-        if error is not None and (failure := self.failure) is not None:
-            self.failure = None
-            self._owner.note_read(failure)
+        if error is not None and (failure := self._failure) is not None:
+            self._failure = None
+            self._owner._note_read(failure)
         return error
 
-    def peek(self) -> BaseException | None:
+    def _peek(self) -> BaseException | None:
         """Do the same as `exception`, but not on behalf of ``main``."""
         return super().exception()
 

@@ -43,7 +43,7 @@ class InlineExecutor(PoolExecutor):
         super().__init__(setup, baseline=self._runner.baseline)
         self._books, self._main, self._lock = books, getcurrent(), threading.RLock()
 
-    def start(self, submissions: Sequence[Submission]) -> list[CallFuture]:
+    def _start(self, submissions: Sequence[Submission]) -> list[CallFuture]:
         """Compute calls."""
         with self._lock:
             return [self._compute(submission) for submission in submissions]
@@ -60,7 +60,7 @@ class InlineExecutor(PoolExecutor):
         if isinstance(original := self._runner.error, BdbQuit):
             raise original
         self._complete(future, outcome, submission)
-        if original is not None and (error := future.peek()) is not None:  # for a post-mortem in the call's frames
+        if original is not None and (error := future._peek()) is not None:  # for a post-mortem in the call's frames
             error.__context__ = error.__cause__  # a traceback does not show it, but `failures_behind` finds it
             error.__traceback__, error.__cause__ = original.__traceback__, original.__cause__
 
@@ -94,7 +94,7 @@ class InlineTask(Task):
     @property
     def done(self) -> int:
         """The number of finished calls."""
-        return 0 if self._executor is None else self._executor.submitted
+        return 0 if self._executor is None else self._executor._submitted
 
     def set_epoch(self, ctx: Context, epoch: Epoch) -> None:
         """Let ``main`` run until it has computed a call."""
@@ -116,7 +116,7 @@ class InlineTask(Task):
 
     def _run_main(self) -> None:
         self._executor = InlineExecutor(self._program, self._books)
-        generators = random_state.first(self._executor.setup.seeds.job, 0)
+        generators = random_state.first(self._executor._setup.seeds.job, 0)
         self.result = call_main(self._program.main, self._executor, generators)
         self.ctx.shutdown()
 

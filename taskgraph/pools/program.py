@@ -149,7 +149,7 @@ def call_main(main: Callable[..., Any], executor: PoolExecutor, generators: rand
             from taskgraph.pools.adapters.joblib import PoolBackend
 
             stack.enter_context(parallel_config(backend=PoolBackend(executor)))
-        if executor.setup.files:
+        if executor._setup.files:
             stack.enter_context(building(keeps=True))
         load_adapters()
         random_state.restore(generators)
@@ -157,10 +157,10 @@ def call_main(main: Callable[..., Any], executor: PoolExecutor, generators: rand
         result = without_forks(main, executor)
     executor.close()
     executor.join()
-    if refusal := executor.mistake or executor.findings.refusal:  # main may have caught it
+    if refusal := executor._mistake or executor._findings.refusal:  # main may have caught it
         raise refusal
-    executor.raise_unread_failure()
-    if not executor.submitted:
+    executor._raise_unread_failure()
+    if not executor._submitted:
         log.warning(
             "main submitted no calls, so it ran in one process and nothing was recorded. Use pool.map or "
             "pool.submit, or pass n_jobs=-1 to scikit-learn or joblib"

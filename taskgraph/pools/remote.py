@@ -71,7 +71,7 @@ class RemoteExecutor(PoolExecutor):
         self._completer = _start_thread(self._complete_all, "taskgraph-futures")
         _start_thread(self._receive, "taskgraph-pool")
 
-    def start(self, submissions: Sequence[Submission]) -> list[CallFuture]:
+    def _start(self, submissions: Sequence[Submission]) -> list[CallFuture]:
         """Send calls."""
         futures, calls = [CallFuture(self, submission.call.key) for submission in submissions], []
         with self._changed:
@@ -84,18 +84,18 @@ class RemoteExecutor(PoolExecutor):
             self._dealer.send(self._announce(submissions, calls))
         return futures
 
-    def cancel(self, futures: list[CallFuture], *, even_if_running: bool = False) -> None:
+    def _cancel(self, futures: list[CallFuture], *, even_if_running: bool = False) -> None:
         """Cancel those calls that have not started. With `even_if_running`, drop the outcomes of the others."""
-        super().cancel(futures)
-        keys = [future.key for future in futures if not future.done() and (even_if_running or not future.has_started)]
+        super()._cancel(futures)
+        keys = [future._key for future in futures if not future.done() and (even_if_running or not future._has_started)]
         if not even_if_running:
             self._withdraw(messages.CancelCalls(keys, even_if_running))
             for future in futures:  # the outcome of one that was not cancelled may still be on its way
-                future.has_started = True
+                future._has_started = True
         elif keys:  # the garbage collector may close a map in any thread at any time, so this must not wait or send
             self._to_complete.put(messages.CancelCalls(keys, even_if_running))
 
-    def wait_for_room(self) -> None:
+    def _wait_for_room(self) -> None:
         """Wait while the unfinished calls take much memory."""
 
         def has_room() -> bool:
@@ -112,21 +112,21 @@ class RemoteExecutor(PoolExecutor):
         that way, and they may never end.
         """
         super().shutdown()
-        wanted = [entry.future for entry in self._open.copy().values() if entry.future.is_wanted]
+        wanted = [entry.future for entry in self._open.copy().values() if entry.future._is_wanted]
         if cancel_futures:
-            self.cancel(wanted)
+            self._cancel(wanted)
         if wait:
             with self._changed:
                 for future in wanted:
-                    while future.key in self._open and (cancel_futures or future.is_wanted):
+                    while future._key in self._open and (cancel_futures or future._is_wanted):
                         self._changed.wait()
 
     def join(self) -> None:
         """Wait for all calls, except those that ``main`` has tried to cancel."""
         with self._changed:
-            self._changed.wait_for(lambda: not any(entry.future.is_wanted for entry in self._open.values()))
+            self._changed.wait_for(lambda: not any(entry.future._is_wanted for entry in self._open.values()))
 
-    def end(self, message: messages.MainEnded) -> None:
+    def _end(self, message: messages.MainEnded) -> None:
         """Send the last message."""
         with self._changed:
             self._has_ended = True
@@ -145,7 +145,7 @@ class RemoteExecutor(PoolExecutor):
             self._dealer.send(request)
         keys = answer.get()  # this process dies with the dealer
         for key in keys:
-            self._open[key].future.confirm_cancel()
+            self._open[key].future._confirm_cancel()
         self._close(keys)
 
     def _receive(self) -> None:
@@ -154,7 +154,7 @@ class RemoteExecutor(PoolExecutor):
                 match message:
                     case messages.CallsStarted(keys):
                         for key in keys:
-                            self._open[key].future.has_started = True
+                            self._open[key].future._has_started = True
                     case messages.CallsCancelled(keys):
                         self._answers.popleft().put(keys)
                     case messages.CallsEnded():

@@ -188,8 +188,8 @@ from sklearn.model_selection import GridSearchCV
 class Own(DummyClassifier):
     names = {"a", "b", "c", "d"}
 def main(pool):
-    start = pool.start
-    pool.start = lambda calls: value.extend(one.call.key for one in calls) or start(calls)
+    start = pool._start
+    pool._start = lambda calls: value.extend(one.call.key for one in calls) or start(calls)
     GridSearchCV(Own(), {"constant": [NUMBER]}, n_jobs=-1).fit([[0]] * 10, [0, 1] * 5)
 value = []
 tg.pool(main)

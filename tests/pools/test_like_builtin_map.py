@@ -96,7 +96,7 @@ def run_and_stop(directory, maps, scale, operator, seed):
 
     def main(pool):
         def map_(function, items):
-            futures = pool.submit_all(function, items, star=True)
+            futures = pool._submit_all(function, items, star=True)
             return [repr(future.exception()) if future.exception() else future.result() for future in futures]
 
         raise Stopped(program(map_, maps, scale, operator, str(log)))

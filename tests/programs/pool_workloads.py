@@ -79,7 +79,7 @@ def disturb(event):
 
 def main(pool):
     events = {int(calls): event for event, calls in (word.split("=") for word in sys.argv[2:])}
-    finished, start = itertools.count(1), pool.start
+    finished, start = itertools.count(1), pool._start
 
     def count(future):
         if (event := events.get(next(finished))) and not Path(event).exists():
@@ -91,7 +91,7 @@ def main(pool):
             future.add_done_callback(count)
         return futures
 
-    pool.start = start_and_count
+    pool._start = start_and_count
     return WORKLOAD(pool, -1)
 
 

@@ -97,13 +97,6 @@ class Values(Mapping[str, Any]):
     Each access reads what lies below that path, and nothing else. An object comes as a dictionary of its attributes,
     without those that only the program can read. A distributed array comes as a whole, from the files of all its tasks.
 
-    Attributes
-    ----------
-    step
-        The step that comes next in the loop; after the loop, the number after its last step. None: not known.
-    table
-        What the task has stored (`taskgraph.core.checkpoints.values`).
-
     Raises
     ------
     KeyError
@@ -116,33 +109,33 @@ class Values(Mapping[str, Any]):
         self._store, self._manifest, self._task = store, manifest, task
         self._is_old, self._is_of_graph = reader.head.format < 3, Part(ATTRIBUTES) in reader.head.parts
         summary = summary_of(reader)
-        self.step = summary and summary.step
-        self.table: dict[str, Node] = {}
+        self._step = summary and summary.step  # the next one of the loop, if that is known
+        self._table: dict[str, Node] = {}  # see `taskgraph.core.checkpoints.values`
         self._others: dict[TaskId, Values] = {task: self}
         try:
             if OBJECTS in reader.head.parts:
-                self.table = _table_of_graph(reader)
+                self._table = _table_of_graph(reader)
             elif summary is not None and summary.table is not None:
-                self.table = _table(reader, reader.head.parts.index(LOOP), (*summary.parts, summary.table))
+                self._table = _table(reader, reader.head.parts.index(LOOP), (*summary.parts, summary.table))
         except (LookupError, TypeError, ValueError, RecursionError) as error:
             raise CheckpointDamaged(f"its table cannot be read: {error!r}") from error
 
     def __repr__(self) -> str:
-        step = "" if self.step is None else f" at step {self.step}"
-        return f"<task {self._task}{step}: {', '.join(self.table) or 'no values'}>"
+        step = "" if self._step is None else f" at step {self._step}"
+        return f"<task {self._task}{step}: {', '.join(self._table) or 'no values'}>"
 
     def __len__(self) -> int:
-        return sum(form_of(self.node(name)) != "absent" for name in self.table)
+        return sum(form_of(self._node(name)) != "absent" for name in self._table)
 
     def __iter__(self) -> Iterator[str]:
-        self._warn_of_omissions("the task", [(name, self.node(name)) for name in self.table])
-        return (name for name in self.table if form_of(self.node(name)) != "absent")
+        self._warn_of_omissions("the task", [(name, self._node(name)) for name in self._table])
+        return (name for name in self._table if form_of(self._node(name)) != "absent")
 
     def __contains__(self, path: object) -> bool:
         return isinstance(path, str) and any(form_of(self._follow(one)) != "absent" for one in self._find(path))
 
     def __getitem__(self, path: str) -> Any:
-        node = self.node(path)
+        node = self._node(path)
         if form_of(node) == "absent":
             raise CheckpointError(f"{path} ({node['type']}) cannot be read without the program: {node['absent']}")
         self._warn_if_cut_off(path, node)
@@ -165,10 +158,10 @@ class Values(Mapping[str, Any]):
                 listed(missing),
             )
 
-    def arrays(self, path: str) -> dict[str, NDArray[Any]]:
+    def _arrays(self, path: str) -> dict[str, NDArray[Any]]:
         """Return the arrays, numbers and texts below a path as arrays of NumPy, each by the rest of its path."""
-        self._warn_if_cut_off(path, self.node(path))
-        nodes = {rest: self._follow(one) for rest, one in leaves("", self.node(path))}
+        self._warn_if_cut_off(path, self._node(path))
+        nodes = {rest: self._follow(one) for rest, one in leaves("", self._node(path))}
         wanted = {rest: one for rest, one in nodes.items() if form_of(one) not in ("absent", "dict", "object", "set")}
         found = self._reading(
             lambda reader: {rest: self._value(one, reader, _for_numpy, {}) for rest, one in wanted.items()}
@@ -176,7 +169,7 @@ class Values(Mapping[str, Any]):
         arrays = {rest: _as_array(one) for rest, one in found.items()}
         return {rest: one for rest, one in arrays.items() if one is not None}
 
-    def node(self, path: str) -> Node:
+    def _node(self, path: str) -> Node:
         """Return the node at a path. The word ``global`` may be left out, and ``["key"]`` stands for ``['key']``."""
         for node in self._find(path):
             return self._follow(node)
@@ -184,11 +177,11 @@ class Values(Mapping[str, Any]):
             raise KeyError(
                 f"{path}: this checkpoint has the old format 2, which only the program that wrote it can read"
             )
-        raise KeyError(f"{path}: task {self._task} has only {few(self.table.keys()) or 'values that are not stored'}")
+        raise KeyError(f"{path}: task {self._task} has only {few(self._table.keys()) or 'values that are not stored'}")
 
     def _find(self, path: str) -> Iterator[Node]:
         for spelling in (path, _GLOBAL + path, path.replace('"', "'")):
-            yield from self._below(self.table.items(), spelling)
+            yield from self._below(self._table.items(), spelling)
 
     def _below(self, nodes: Any, path: str) -> Iterator[Node]:
         for label, node in nodes:
@@ -199,7 +192,7 @@ class Values(Mapping[str, Any]):
 
     def _follow(self, node: Node) -> Node:
         if form_of(node) == "same":
-            node = next(self._below(self.table.items(), node["same"]))
+            node = next(self._below(self._table.items(), node["same"]))
         parts = children(node) if form_of(node) == "object" and node["type"] == MASKED else ()
         # A masked array is absent as a whole if its numbers or its mask are.
         return next((found for _, one in parts if form_of(found := self._follow(one)) == "absent"), node)
@@ -250,7 +243,7 @@ class Values(Mapping[str, Any]):
             with self._store.open_task(self._manifest, task) as reader:
                 if task not in self._others:
                     self._others[task] = Values(self._store, self._manifest, task, reader)
-                shard = self._others[task].node(node["whole"]["path"])
+                shard = self._others[task]._node(node["whole"]["path"])
                 indices = [np.array(numbers_in(ranges), int) for ranges in shard["whole"]["indices"]]
                 if all(map(len, indices)):
                     whole[np.ix_(*indices)] = self._others[task]._array(shard, reader)

@@ -33,7 +33,7 @@ class _Map:
 
     def finish(self, future: Any) -> None:
         self.unfinished.discard(future)
-        if future.failure is not None:
+        if future._failure is not None:
             self.failed.append(future)
 
 
@@ -74,14 +74,14 @@ class PoolBackend(ParallelBackendBase):  # type: ignore[misc]
 
     def compute_batch_size(self) -> int:
         """Wait for room, and return 1. `submit` cannot wait, since it holds a lock that finished calls need."""
-        self._executor.wait_for_room()
+        self._executor._wait_for_room()
         return 1
 
     def submit(self, func: Any, callback: Any) -> CallFuture:
         """Submit a batch of one call."""
         if callback.parallel.n_dispatched_tasks == 1:
             caller = _caller_of_joblib()
-            self._maps[callback.parallel] = _Map(self._executor.new_series(), keeps_arguments(caller))
+            self._maps[callback.parallel] = _Map(self._executor._new_series(), keeps_arguments(caller))
             self._maps[callback.parallel].series.is_of_library = not is_of_program(caller)
         current = self._maps[callback.parallel]
         ((function, arguments, keywords),) = func.items
@@ -90,7 +90,7 @@ class PoolBackend(ParallelBackendBase):  # type: ignore[misc]
         submission = current.series.pack(current.function, arguments, without_unused_context(function, keywords))
         if not current.is_passive:
             current.series.forget_arguments()
-        (future,) = self._executor.start([submission])
+        (future,) = self._executor._start([submission])
         current.unfinished.add(future)
         future.add_done_callback(current.finish)
         future.add_done_callback(callback)
@@ -100,7 +100,7 @@ class PoolBackend(ParallelBackendBase):  # type: ignore[misc]
 
     def retrieve_result_callback(self, out: CallFuture) -> list[Any]:
         """Return the results of a batch."""
-        if (error := out.peek()) is not None:
+        if (error := out._peek()) is not None:
             raise error
         return [out.result()]
 
@@ -108,6 +108,6 @@ class PoolBackend(ParallelBackendBase):  # type: ignore[misc]
         """Cancel the calls of the map that has failed. Other maps may be using this backend too."""
         for parallel, current in list(self._maps.items()):
             if parallel._aborting:
-                self._executor.cancel(list(current.unfinished), even_if_running=True)
+                self._executor._cancel(list(current.unfinished), even_if_running=True)
                 for future in current.failed[:1]:  # joblib is about to raise it in main
                     future.exception()

@@ -111,7 +111,9 @@ class PoolMethods(Executor, ABC):
         self.size = self._max_workers = self._processes = size
 
     @abstractmethod
-    def submit_all(self, function: Callable[..., Any], iterable: Iterable[Any], *, star: bool) -> Sequence[Future[Any]]:
+    def _submit_all(
+        self, function: Callable[..., Any], iterable: Iterable[Any], *, star: bool
+    ) -> Sequence[Future[Any]]:
         """Submit a map. With `star`, each item is a sequence of arguments."""
 
     def apply(self, func: Callable[..., Any], args: Iterable[Any] = (), kwds: Mapping[str, Any] | None = None) -> Any:
@@ -132,11 +134,11 @@ class PoolMethods(Executor, ABC):
 
     def imap(self, func: Callable[..., Any], iterable: Iterable[Any], chunksize: int = 1) -> IMapIterator:
         """Return an iterator over the results in order. It can continue after an exception."""
-        return IMapIterator(self.submit_all(func, iterable, star=False), is_ordered=True)
+        return IMapIterator(self._submit_all(func, iterable, star=False), is_ordered=True)
 
     def imap_unordered(self, func: Callable[..., Any], iterable: Iterable[Any], chunksize: int = 1) -> IMapIterator:
         """Return an iterator over the results as they arrive."""
-        return IMapIterator(self.submit_all(func, iterable, star=False), is_ordered=False)
+        return IMapIterator(self._submit_all(func, iterable, star=False), is_ordered=False)
 
     def map_async(
         self,
@@ -147,11 +149,11 @@ class PoolMethods(Executor, ABC):
         error_callback: _Callback = None,
     ) -> AsyncResult:
         """Submit ``func(item)`` for each item."""
-        return _as_list(self.submit_all(func, iterable, star=False), callback, error_callback)
+        return _as_list(self._submit_all(func, iterable, star=False), callback, error_callback)
 
     def starmap(self, func: Callable[..., Any], iterable: Iterable[Any], chunksize: int | None = None) -> list[Any]:
         """Return the list of ``func(*item)`` for each item."""
-        return [future.result() for future in self.submit_all(func, iterable, star=True)]
+        return [future.result() for future in self._submit_all(func, iterable, star=True)]
 
     def starmap_async(
         self,
@@ -162,7 +164,7 @@ class PoolMethods(Executor, ABC):
         error_callback: _Callback = None,
     ) -> AsyncResult:
         """Submit ``func(*item)`` for each item."""
-        return _as_list(self.submit_all(func, iterable, star=True), callback, error_callback)
+        return _as_list(self._submit_all(func, iterable, star=True), callback, error_callback)
 
     def close(self) -> None:
         """Refuse further calls."""

@@ -37,7 +37,7 @@ def test_a_masked_array_keeps_its_mask_and_its_fill_value(masked, tmp_path):
     values = saved({"sea": masked, "again": masked}, tmp_path)
     for found in values["value"]["sea"], values["value['again']"]:
         assert (found.tolist(), found.fill_value) == (masked.tolist(), masked.fill_value)
-    assert np.array_equal(values.arrays("value['sea']")[".mask"], masked.mask)
+    assert np.array_equal(values._arrays("value['sea']")[".mask"], masked.mask)
 
 
 def test_another_subclass_names_what_its_numbers_lack(tmp_path, caplog):

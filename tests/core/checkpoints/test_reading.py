@@ -66,7 +66,7 @@ def test_arrays_views_and_plain_values_are_read_by_their_paths_and_nothing_is_un
     monkeypatch.setattr(pickle, "loads", None)
     found = tg.load_checkpoint(url)
     values = found[0]
-    assert (found.step, values.step, found.is_final) == (4, 4, True)
+    assert (found.step, values._step, found.is_final) == (4, 4, True)
     assert np.array_equal(values["solver.u"], solver.u) and values["solver.u"].flags.f_contiguous
     assert np.array_equal(values["solver.itself.inner"], solver.inner)
     assert np.array_equal(found[1]["solver"]["u"], solver.u + 4)

@@ -763,7 +763,7 @@ class Grid(Comm, GridMethods):
         A rank is `MPI.PROC_NULL` if it would lie beyond the edge of a non-periodic dimension.
         """
         steps = [[sign * disp if at == direction else 0 for at in range(len(self._dims))] for sign in (-1, 1)]
-        source, dest = (self.neighbor(*step) for step in steps)
+        source, dest = (self._neighbor(*step) for step in steps)
         return proc_null() if source is None else source, proc_null() if dest is None else dest
 
 

@@ -73,10 +73,8 @@ class GridMethods:
     periods = property(lambda self: [int(one) for one in self._periods])
     coords = property(lambda self: list(self._coords))
 
-    def neighbor(self, *offset: int) -> int | None:
+    def _neighbor(self, *offset: int) -> int | None:
         """Return the rank of the task at `offset` from this task, or None if that position is outside the grid."""
-        if len(offset) != len(self._dims):
-            raise UsageError(f"neighbor{offset}: the grid has {len(self._dims)} dimensions")
         place = [own + one for own, one in zip(self._coords, offset, strict=True)]
         for at, (one, extent) in enumerate(zip(place, self._dims, strict=True)):
             if self._periods[at]:
@@ -120,7 +118,7 @@ class GridMethods:
 
     def Get_cart_rank(self, coords: Sequence[int]) -> int:
         """Return the rank of the task at `coords`."""
-        found = self.neighbor(*(there - here for there, here in zip(coords, self._coords, strict=True)))
+        found = self._neighbor(*(there - here for there, here in zip(coords, self._coords, strict=True)))
         if found is None:
             raise UsageError(f"coords={tuple(coords)} are outside the grid {self._dims}")
         return found
@@ -140,7 +138,7 @@ class GridMethods:
 def _exchange(members: Any, tag: int, array: NDArray[Any], axis: int, width: int) -> None:
     """Exchange borders with both neighbors along the grid's `axis`, which must be the first axis of `array`."""
     steps = [[side if at == axis else 0 for at in range(len(members._dims))] for side in (-1, 1)]
-    below, above = (members.neighbor(*step) for step in steps)
+    below, above = (members._neighbor(*step) for step in steps)
     # After a failure, repeated sends are compared with the original ones. The borders along the other axes may be
     # uninitialized memory from `np.empty`, so only the `inner` part of each message is compared.
     inner = slice(None), *[slice(width, -width)] * (len(members._dims) - 1)
