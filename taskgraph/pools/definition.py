@@ -113,7 +113,7 @@ def claim_package(main: object, config: Config) -> None:
             store = CheckpointStore(config.checkpoint, numbered(config).name, patience_s=config.checkpoint_timeout_s)
             found = ask(store, store.survey)
             for facts in (one.facts for one in in_order(found.complete, found.finished)[:1]):
-                if facts is None or not facts.directory or package in facts.libraries:
+                if not facts.directory or package in facts.libraries:
                     log.warning(
                         "an earlier version of taskgraph has begun job %r, and has not recorded the code of %s. If you "
                         "have edited that package since, start from scratch with resume='never'",

@@ -15,7 +15,7 @@ from taskgraph.core.protocol import checkpoints
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.history import History
 from taskgraph.core.protocol.inventory import NO_END
-from taskgraph.core.protocol.job_facts import JobFacts
+from taskgraph.core.protocol.job_facts import NO_FACTS, JobFacts
 from taskgraph.core.protocol.numerics import Numerics
 from taskgraph.errors import CheckpointDamaged, CheckpointError, CheckpointTooNew
 from taskgraph.ids import Epoch
@@ -57,7 +57,7 @@ class ResumePoint:
     useless: tuple[checkpoints.Name, ...] = ()
     origin: str
     numerics: Numerics | None = None
-    facts: JobFacts | None = None
+    facts: JobFacts = NO_FACTS
 
 
 class CheckpointCatalog:

@@ -42,6 +42,7 @@ from taskgraph.core.checkpoints.blocks import (
     read_shares,
 )
 from taskgraph.core.checkpoints.values import dtype_of
+from taskgraph.core.protocol.older_jobs import filled_head
 from taskgraph.core.tasks.in_flight import without_calls
 from taskgraph.core.tasks.on_commit import CALLS
 from taskgraph.errors import CheckpointDamaged
@@ -417,7 +418,7 @@ def _covering(runs: Sequence[_Range], part: int, block: int) -> _Range | None:
 
 
 def _decode(fields: dict[str, Any]) -> Head:
-    fields = {"made": 0, "base": "", "runs": (), "shares": (), **fields}  # format 1 has none of these
+    fields = filled_head(fields)
     numbers = {name: fields[name] for name in ("num_tasks", "task", "boundary", "generation", "delivered", "made")}
     lengths = tuple(fields["lengths"])
     if any(type(number) is not int for number in (*numbers.values(), *lengths)) or min(lengths, default=0) < 0:
@@ -434,7 +435,7 @@ def _decode(fields: dict[str, Any]) -> Head:
         base=str(fields["base"]),
         runs=runs,
         shares=read_shares(fields["shares"], lengths, runs),
-        began=tuple((str(name), int(digest)) for name, digest in fields.get("began", ())),
+        began=tuple((str(name), int(digest)) for name, digest in fields["began"]),
         **numbers,
     )
 

@@ -37,8 +37,9 @@ from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.attempts import are_of_one_run
 from taskgraph.core.protocol.history import History, in_current_history
 from taskgraph.core.protocol.inventory import NO_END
-from taskgraph.core.protocol.job_facts import JobFacts
+from taskgraph.core.protocol.job_facts import NO_FACTS, JobFacts
 from taskgraph.core.protocol.numerics import Numerics
+from taskgraph.core.protocol.older_jobs import filled_manifest
 from taskgraph.core.protocol.paths import listed
 from taskgraph.errors import CheckpointTooNew
 from taskgraph.ids import Epoch, Generation, TaskId
@@ -127,7 +128,7 @@ class Manifest:
         The exit status with which a task ended the job in this state, if ``exit`` has yet to be called. Otherwise
         `NO_END`.
     facts
-        The facts that distinguish this job from other jobs of the same name. None: they were not recorded.
+        The facts that distinguish this job from other jobs of the same name.
     """
 
     job: str
@@ -149,7 +150,7 @@ class Manifest:
     arguments: tuple[str, ...] | None = None
     numerics: Numerics | None = None
     exit_status: int = NO_END
-    facts: JobFacts | None = None
+    facts: JobFacts = NO_FACTS
 
     def encode(self) -> bytes:
         """Return the content of the manifest file."""
@@ -174,7 +175,7 @@ class Manifest:
                 "arguments": self.arguments,
                 "numerics": self.numerics and asdict(self.numerics),
                 "exit_status": self.exit_status,
-                "facts": self.facts and typed_json.fields_of(self.facts),
+                "facts": typed_json.fields_of(self.facts) if self.facts.are_recorded else None,
             },
             separators=(",", ":"),
         ).encode()
@@ -206,12 +207,9 @@ def _checksum_line(body: bytes) -> bytes:
 
 
 def _read(fields: dict[str, Any]) -> Manifest:
-    started = (0.0, 0)
-    if fields["format"] == 1:
-        started = (float(fields["started"]), int(fields["attempt"]))
-        fields = {"number": 0, "inputs": (), "epochs": None, "final": False, "base": None, **fields}
-    elif fields["format"] not in (2, _FORMAT):
+    if fields["format"] not in (1, 2, _FORMAT):
         raise CheckpointTooNew(f"it has format {fields['format']!r}, and this version reads formats 1 to {_FORMAT}")
+    fields = filled_manifest(fields)
     name, sizes = Name.read(fields["name"]), tuple(map(int, fields["sizes"]))
     if not _RUN.fullmatch(fields["origin"]):
         raise ValueError(f"the manifest has an invalid run: {fields['origin']!r}")
@@ -230,14 +228,14 @@ def _read(fields: dict[str, Any]) -> Manifest:
         written=float(fields["written"]),
         sizes=sizes,
         base=None if fields["base"] is None else Name.read(fields["base"]),
-        started=started,
-        revision=int(fields.get("revision", 0)),
-        was_shut_down=bool(fields.get("shut_down")),
-        after_error=bool(fields.get("after_error")),
-        arguments=None if fields.get("arguments") is None else tuple(map(str, fields["arguments"])),
-        numerics=None if fields.get("numerics") is None else typed_json.convert(Numerics, fields["numerics"]),
-        exit_status=int(fields.get("exit_status", NO_END)),
-        facts=None if fields.get("facts") is None else typed_json.convert(JobFacts, fields["facts"]),
+        started=fields["started"],
+        revision=int(fields["revision"]),
+        was_shut_down=bool(fields["shut_down"]),
+        after_error=bool(fields["after_error"]),
+        arguments=None if fields["arguments"] is None else tuple(map(str, fields["arguments"])),
+        numerics=None if fields["numerics"] is None else typed_json.convert(Numerics, fields["numerics"]),
+        exit_status=int(fields["exit_status"]),
+        facts=NO_FACTS if fields["facts"] is None else typed_json.convert(JobFacts, fields["facts"]),
     )
 
 

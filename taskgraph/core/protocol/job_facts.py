@@ -79,7 +79,7 @@ class JobFacts:
     version
         How the digests were computed. Those of another version may differ without any cause. Early releases have none.
     position
-        The job's position among the jobs of its name in its program, from 1.
+        The job's position among the jobs of its name in its program, from 1. It is 0 only in `NO_FACTS`.
     values
         The driver's values that the tasks can reach, each under the expression that leads to it, such as ``args.rate``.
     outer
@@ -139,6 +139,15 @@ class JobFacts:
     began: float = 0.0
     worked_s: float = 0.0
     is_repeat: bool = False
+
+    @property
+    def are_recorded(self) -> bool:
+        """False for `NO_FACTS`. That these are empty does not mean that the job has read nothing."""
+        return self.position > 0
+
+
+NO_FACTS = JobFacts(position=0)
+"""The facts of a job that has stored none."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

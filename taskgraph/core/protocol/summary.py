@@ -8,10 +8,11 @@ the whole state for that would be slow, and would need the user's classes. So a 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from taskgraph.core.protocol import typed_json
+from taskgraph.core.protocol.older_jobs import filled_origin
 from taskgraph.errors import CheckpointDamaged
 
 
@@ -58,6 +59,7 @@ class Summary:
     def decode(cls, part: bytes | bytearray | memoryview) -> Summary:
         """Read the first part of a state. Raises CheckpointDamaged."""
         try:
-            return typed_json.loads(cls, bytes(part))
+            summary = typed_json.loads(cls, bytes(part))
         except ValueError as error:
             raise CheckpointDamaged(f"its summary cannot be read: {error}") from error
+        return replace(summary, origin=filled_origin(summary.origin))

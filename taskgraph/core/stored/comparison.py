@@ -29,11 +29,11 @@ def compare_options(manifest: Manifest, config: Config, *, is_finished: bool) ->
     """Compare what the checkpoints of every release and every kind of program have."""
     found = [*_misfits(manifest, config)]
     before, now = manifest.inputs, inputs_of(config)
-    if manifest.facts and manifest.facts.version and ARGUMENTS in before and ARGUMENTS in now:
+    if manifest.facts.version and ARGUMENTS in before and ARGUMENTS in now:
         before, now = (tuple(one for one in inputs if one[0] == "seed") for inputs in (before, now))  # see the values
     if manifest.inputs:  # format 1 has none
         found += other_inputs(before, now)
-    old, new = manifest.facts and manifest.facts.code_version, config.code_version
+    old, new = manifest.facts.code_version, config.code_version
     if old and new and old != new:
         found.append(replaced(JobPart.INPUTS, "code_version", repr(old), repr(new)))
     found += _other_arguments(manifest, config)
@@ -73,7 +73,7 @@ def _other_arguments(manifest: Manifest, config: Config) -> list[JobDifference]:
 def compare_facts(job: StoredJob, now: JobFacts, ignored: Container[str] = ()) -> StoredJob:
     """Add the comparison of the facts, except for the values whose names are `ignored`."""
     older = JobDifference(JobPart.RECORDS, "it", Phrase.OLDER, Certainty.UNKNOWN)
-    if (then := job.manifest.facts) is None:
+    if not (then := job.facts).are_recorded:
         return job.with_more([older])
     job = replace(job, position=then.position, is_interrupted=is_of_series(job.manifest, now))
     found = [] if then.directory else [older._replace(source=JobPart.SURROUNDINGS)]
@@ -145,7 +145,7 @@ def other_tasks(job: StoredJob, now: JobFacts, tasks: TaskDifferences) -> Iterat
 
 def is_of_series(manifest: Manifest, now: JobFacts | None) -> bool:
     """Return whether an interrupted run of the current command has written a checkpoint."""
-    return bool(now and now.series and manifest.facts and manifest.facts.series == now.series)
+    return bool(now and now.series and manifest.facts.series == now.series)
 
 
 def compare_files(job: StoredJob, now: JobFacts, files: JobFiles) -> StoredJob:

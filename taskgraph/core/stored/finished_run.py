@@ -24,6 +24,7 @@ from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.protocol.checkpoints import Manifest, in_order
 from taskgraph.core.protocol.job_facts import JobFacts, JobNote, merged
+from taskgraph.core.protocol.older_jobs import filled_origin
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.stored.differences import JobDifference, JobPart, Phrase, replaced
 from taskgraph.core.stored.job_files import JobFiles, changed_files
@@ -84,7 +85,7 @@ class FinishedRun:
     def of(cls, store: CheckpointStore, newest: Manifest) -> FinishedRun:
         """Return the run that has finished with a checkpoint."""
         try:
-            of_command = json.loads(ask(store, lambda: store.note_of_finish(newest.origin)))
+            of_command = filled_origin(json.loads(ask(store, lambda: store.note_of_finish(newest.origin))))
         except ValueError:  # no supervisor has added an origin
             of_command = None
         return cls(store, newest, of_command)
@@ -96,9 +97,9 @@ class FinishedRun:
 
     def has_succeeded(self, program: Sequence[str], environ: Mapping[str, str]) -> bool:
         """Return whether this command is the last one of the job's name that has run to its end."""
-        origin = self.of_command or {}
-        moves = moves_since(origin.get("temporary", {}), environ)
-        return bool(origin) and not any(_changes_of_command(origin, program, environ, moves))
+        if not (origin := self.of_command):
+            return False
+        return not any(_changes_of_command(origin, program, environ, moves_since(origin["temporary"], environ)))
 
     def changes(
         self,
@@ -128,10 +129,10 @@ class FinishedRun:
         origins = [*filter(None, [self.of_command]), *origins]
         if not origins:  # a checkpoint of format 2
             return []
-        moves = moves_since(origins[0].get("temporary", {}), environ)
+        moves = moves_since(origins[0]["temporary"], environ)
         notes = [_as_note(origin, moves) for origin in origins] + (self._notes() if is_steps and 0 in tasks else [])
         files = JobFiles(self.store, notes, JobFacts(), command_directory())
-        missing = set(self.missing_outputs() if is_steps and 0 in tasks else ()) - set(origins[0].get("missing", ()))
+        missing = set(self.missing_outputs() if is_steps and 0 in tasks else ()) - set(origins[0]["missing"])
         edited = (path for origin in origins for path in edited_sources(origin, loaded, moves))
         return [
             *_changes_of_command(origins[0], program, environ, moves),
@@ -194,19 +195,17 @@ def describe_command(
 
 def _as_note(origin: Origin, moves: Mapping[str, str]) -> JobNote:
     """Return the input files of an origin as a note. A run of an early release has no other record of its files."""
-    outputs = dict.fromkeys((with_moves(path, moves) for path in origin.get("written", ())), "")
+    outputs = dict.fromkeys((with_moves(path, moves) for path in origin["written"]), "")
     return JobNote(files={with_moves(path, moves): one for path, one in origin["files"].items()}, outputs=outputs)
 
 
 def _changes_of_command(
     origin: Origin, program: Sequence[str], environ: Mapping[str, str], moves: Mapping[str, str]
 ) -> Iterator[JobDifference]:
-    launch = origin.get("launch")
-    if launch is None:  # early releases stored only the directory and environment after the program had changed them
-        launch = {"arguments": origin["command"][1:]}
+    launch = origin["launch"]
     if "directory" in launch and with_moves(launch["directory"], moves) != command_directory():
         yield replaced(JobPart.COMMAND, "the working directory", launch["directory"], command_directory())
-    before = recorded_arguments(launch["arguments"], origin.get("temporary", {}))
+    before = recorded_arguments(launch["arguments"], origin["temporary"])
     if before != (arguments := recorded_arguments(arguments_of(program), temporary_directories(environ))):
         old, new = shown_change_of_words(before, arguments)
         yield JobDifference(JobPart.COMMAND, "the command line arguments", Phrase.REPLACED_LIST, old=old, new=new)

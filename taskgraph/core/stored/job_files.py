@@ -70,7 +70,7 @@ class JobFiles:
     def of(cls, store: CheckpointStore, manifest: Manifest, directory: str, loaded: Digests = None) -> JobFiles:
         """Read the notes of the job that has written a checkpoint."""
         notes = ask(store, partial(store.records.notes, manifest.origin))
-        files = cls(store, notes, manifest.facts or JobFacts(), directory, loaded)
+        files = cls(store, notes, manifest.facts, directory, loaded)
         files._seen.add(manifest.origin)  # the links may form a cycle, if a later run had another order of jobs
         return files
 

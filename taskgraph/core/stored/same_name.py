@@ -324,7 +324,7 @@ class JobNumber:
         for number in numbers:
             if number not in self._own and (survey := self._survey(number)) is not None and survey.complete:
                 last = in_order(survey.complete, frozenset())[0]
-                if (last.facts.position if last.facts else number) == self._position:
+                if (last.facts.position or number) == self._position:
                     newest[number] = last, last.origin in survey.finished
         if not newest and of_any_command:
             return self._number
@@ -333,7 +333,7 @@ class JobNumber:
 
     def _unlikeliness(self, last: Manifest, is_finished: bool, of_any_command: bool) -> tuple[float, ...]:
         """Return the key by which `guess` sorts a stored job. It is empty if that job is out of the question."""
-        facts, words = last.facts or JobFacts(), invocation.digest(sys.orig_argv[1:])
+        facts, words = last.facts, invocation.digest(sys.orig_argv[1:])
         has_other_words = facts.command.get(COMMAND_LINE, words) != words
         is_other = not is_this_command(facts.command, facts.sources)
         fits = last.num_tasks == self._given.num_tasks or self._given.other_ranks
@@ -436,7 +436,7 @@ class JobNumber:
 
     def _with_files(self, number: int, job: StoredJob) -> StoredJob:
         assert self._evidence is not None
-        if job.manifest.facts is None or not job.is_of_use:
+        if not job.facts.are_recorded or not job.is_of_use:
             return job
         store, origin = self._store(number), job.manifest.origin
         job = compare_files(job, self._facts, files := self._files_of(number, job))

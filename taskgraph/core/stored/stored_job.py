@@ -68,8 +68,8 @@ class StoredJob:
 
     @property
     def facts(self) -> JobFacts:
-        """The facts of the stored job. They are empty for an early release."""
-        return self.manifest.facts or JobFacts()
+        """The facts of the stored job."""
+        return self.manifest.facts
 
     @property
     def worked_s(self) -> float | None:

@@ -239,7 +239,7 @@ class StoredRun:
 
         if point.is_over and config.code_version and config.resume != "require" and point.newest is not None:
             final = store.manifest(point.newest)
-            if final is not None and final.facts is not None and not final.facts.code_version:
+            if final is not None and final.facts.are_recorded and not final.facts.code_version:
                 adopted = replace(final.facts, code_version=config.code_version, code=facts.code)
                 store.complete(replace(final, facts=adopted))
 

@@ -16,6 +16,7 @@ keys:
 ===============  ========================================================================================
 
 `FILE_USE` supplies the files and modules. Early releases stored a `digest_of_file` in place of each fingerprint.
+`taskgraph.core.protocol.older_jobs` adds the keys that they lack.
 
 At a resume, each process compares its tasks' origins with its own files and command. The root then combines the
 findings into one `Edit` for the whole job (`taskgraph.loops.resume.run_edit`).
@@ -149,9 +150,9 @@ class Provenance:
     def _changes(self, task: TaskId, origin: Mapping[str, Any]) -> TaskChanges:
         if origin.get("run", self._run) == self._run:  # a relaunch, or a checkpoint without an origin
             return TaskChanges()
-        if task == 0 and (upgraded := upgrades(origin.get("versions", {}))):
+        if task == 0 and (upgraded := upgrades(origin["versions"])):
             log.warning("libraries have changed since the checkpoint: %s", "; ".join(upgraded))
-        moves = moves_since(origin.get("temporary", {}), os.environ) if self._config.needs.calls_engine else {}
+        moves = moves_since(origin["temporary"], os.environ) if self._config.needs.calls_engine else {}
         environment = environment_of(self._source_paths(), origin["run"])
         return TaskChanges(
             has_other_code=any(origin.get(key, own) != own for key, own in self._code.items()),
@@ -170,7 +171,7 @@ class Provenance:
 
     def _changes_of_command(self, origin: Mapping[str, Any], moves: Mapping[str, str]) -> list[str]:
         old_directory, (directory, *arguments) = with_moves(origin["command"][0], moves), self._command
-        old_arguments = recorded_arguments(origin["command"][1:], origin.get("temporary", {}))
+        old_arguments = recorded_arguments(origin["command"][1:], origin["temporary"])
         sentences = []
         if old_directory not in (directory, os.getcwd()):  # earlier releases have noted the second
             sentences.append(f"the working directory is {directory} and was {old_directory}")

@@ -162,7 +162,7 @@ class Rescue:
     def has_finished(self) -> bool:
         """Return whether this run of the job has finished, or a later one of the same command has."""
         found, own = self._store.survey(), self._template
-        later = [one for one in found.complete if one.written > own.written and _command(one) == _command(own)]
+        later = [one for one in found.complete if one.written > own.written and one.facts.command == own.facts.command]
         return any(manifest.origin in found.finished for manifest in (own, *later))
 
     def announce_end(self) -> None:
@@ -335,7 +335,3 @@ class Rescue:
 def _pause_s(waited_s: float) -> float:
     """Return how long a host that has waited so long pauses before it asks the store again."""
     return min(max(_POLL_S, waited_s / 2), BEAT_S)
-
-
-def _command(manifest: Manifest) -> object:
-    return manifest.facts and manifest.facts.command
