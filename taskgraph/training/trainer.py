@@ -107,6 +107,8 @@ class Trainer(GraphJob):
         The number of steps in the job, and in one pass.
     metrics : dict
         The last ``loss`` and ``lr``, and the ``eval_`` metrics of the last evaluation.
+    is_main : bool
+        Whether the job has finished, and this is the one process that should print or store the model.
 
     Raises
     ------
