@@ -19,7 +19,7 @@ from taskgraph.core.tasks.task import Task
 from taskgraph.errors import UsageError
 from taskgraph.graph.objects import ObjectState, comparable_digests
 from taskgraph.graph.random_streams import call_apart, call_seeded, seed_of
-from taskgraph.graph.wording import explained, gap_for_graph
+from taskgraph.graph.wording import explained
 from taskgraph.ids import Epoch, ReplicatedId, TaskId
 from taskgraph.state.finding.entries import Missing, assign
 from taskgraph.state.objects.kinds import is_data
@@ -94,7 +94,7 @@ class ReplicatedObject(ReplicatedState):
         self._is_restored, self._is_edited = False, is_edited
         self.last_update: tuple[Epoch, int] | None = None
         with self._explained():
-            self._gaps = list(map(gap_for_graph, self._state.gaps()))
+            self._gaps = list(self._state.gaps())
         entries = self._state.entries()
         self.built = comparable_digests(entries)
         self.expected: dict[str, int] | None = {path: entry.digest for path, entry in entries.items()}

@@ -22,7 +22,7 @@ from taskgraph.graph.attributes import pickles
 from taskgraph.graph.attributes.merge import Named, is_of_process, named_in, with_named
 from taskgraph.graph.attributes.process import ProcessState
 from taskgraph.graph.replicated import replicated_of
-from taskgraph.graph.wording import OF_GRAPHS, for_graph
+from taskgraph.graph.wording import OF_GRAPHS
 from taskgraph.state.finding.walk import Unkeepable
 from taskgraph.state.objects import files, kinds
 from taskgraph.state.objects.packed import Packed
@@ -219,7 +219,7 @@ class TaskObjects:
             WORDS.reset(wording)
 
     def _cannot_save(self, error: Exception) -> UsageError:
-        return UsageError(f"the state of task {self.id} cannot be saved: {for_graph(str(error))}")
+        return UsageError(f"the state of task {self.id} cannot be saved: {error}")
 
     # ---- changes ----
 

@@ -57,7 +57,7 @@ from taskgraph.state.registry.attributes import (
     named,
 )
 from taskgraph.state.registry.kind import Kind, Parts
-from taskgraph.state.registry.words import OF_LOOPS, words
+from taskgraph.state.registry.words import words
 
 LONGEST_PATH = 400
 """A longer path is cut and ends with a hash. Otherwise the paths of a linked list would outgrow the list itself."""
@@ -66,9 +66,6 @@ MANY = 32
 """A container with at least this many items counts as long (see `Rules.parts_of_many`)."""
 
 _WITH_RECORDS = list, dict, collections.deque
-
-INSTEAD = OF_LOOPS.instead
-"""The advice in error messages about an object that cannot be saved."""
 
 REGISTER_ADVICE = (
     "Or use tg.register to define how it is saved, or tg.scratch if the result does not depend on its contents"
@@ -85,9 +82,6 @@ def container_advice() -> str:
         f"{words().or_store}Use tg.register to define how that object is saved, or tg.scratch if the result does not "
         "depend on its contents"
     )
-
-
-REGISTER_CONTAINER_ADVICE = container_advice()
 
 
 class Unkeepable(Exception):

@@ -40,6 +40,7 @@ from taskgraph.state.objects.kinds import BASE, is_data
 from taskgraph.state.objects.packed import Packed
 from taskgraph.state.registry.attributes import ATOMS
 from taskgraph.state.registry.layouts import shard_of
+from taskgraph.state.registry.words import words
 from taskgraph.state.saving.pickling import dumps, loads
 from taskgraph.state.saving.snapshot import LoopState, SavedState
 from taskgraph.texts import shown, shown_change
@@ -296,7 +297,7 @@ class Merge:
             if is_changed:
                 raise Unkeepable(
                     path,
-                    "changed by the loop, but no longer exists in the program, while "
+                    f"changed by {words().the_loop}, but no longer exists in the program, while "
                     f"{some_of(self._shown(self._added))} would start from the beginning. If you renamed it, restore "
                     "the old name; otherwise continue with resume='changed'",
                 )
@@ -348,7 +349,7 @@ class Merge:
     def _misfit(self, path: str) -> Unkeepable:
         then, now = (one.form or "a plain value" for one in (self._old[path], self._new[path]))
         return Unkeepable(
-            path.removesuffix(BASE), f"changed by the loop, and its initial value was {then} but is now {now}"
+            path.removesuffix(BASE), f"changed by {words().the_loop}, and its initial value was {then} but is now {now}"
         )
 
     def _refuse_missing(self) -> None:

@@ -41,7 +41,7 @@ from taskgraph.core.tasks.pickled_names import find as find_ours
 from taskgraph.state.cpython.flow import assigned
 from taskgraph.state.cpython.sets import fill_set, layout_of
 from taskgraph.state.finding.entries import LeftOut
-from taskgraph.state.finding.walk import MANY, REGISTER_CONTAINER_ADVICE, Unkeepable
+from taskgraph.state.finding.walk import MANY, Unkeepable, container_advice
 from taskgraph.state.objects.constants import NAMES, reduce_constant
 from taskgraph.state.objects.devices import AllocationOf
 from taskgraph.state.objects.dict_views import reduce_dict_view
@@ -64,6 +64,7 @@ from taskgraph.state.objects.views import (
 from taskgraph.state.objects.whole import fill_whole, is_kept_whole, reduce_plain, reduce_whole
 from taskgraph.state.registry.adapter import SCRATCH_OBJECTS, adapter_of, libraries, mark_as_scratch
 from taskgraph.state.registry.attributes import array_attributes
+from taskgraph.state.registry.words import words
 
 
 class CannotCopy(pickle.PicklingError):
@@ -194,16 +195,16 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             if id(cell) in self.paths or name not in around:
                 continue
-            where = f"{function.__name__} in line {code.co_firstlineno} was defined in the loop and"
+            where = f"{function.__name__} in line {code.co_firstlineno} was defined {words().in_the_loop} and"
             if name in assigned(code):
                 raise CannotCopy(
-                    f"{where} assigns {name}, a variable of an enclosing function: define it before the loop. "
-                    f"{REGISTER_CONTAINER_ADVICE}"
+                    f"{where} assigns {name}, a variable of an enclosing function: define it "
+                    f"{words().before_the_loop}. {container_advice()}"
                 )
             if around[name]:
                 raise CannotCopy(
-                    f"{where} reads {name}, which the loop reassigns: bind the value as a default argument, "
-                    f"{name}={name}. {REGISTER_CONTAINER_ADVICE}"
+                    f"{where} reads {name}, which {words().the_loop} reassigns: bind the value as a default argument, "
+                    f"{name}={name}. {container_advice()}"
                 )
 
     def _reduce_function(self, function: types.FunctionType) -> Any:

@@ -42,6 +42,7 @@ from taskgraph.state.registry.attributes import ATOMS
 from taskgraph.state.registry.directories import InDirectory, InSharedDirectory
 from taskgraph.state.registry.gaps import Gap, note_gap
 from taskgraph.state.registry.kind import Kind, Reduced
+from taskgraph.state.registry.words import words
 from taskgraph.state.saving.pickling import CannotCopy, dumps, loads
 
 T = TypeVar("T")
@@ -163,7 +164,8 @@ def _in_directory(name: str, write: Any, read: Any, is_collective: bool) -> Adap
     def refuse_new(value: object, is_state: bool) -> None:
         if is_state:
             raise CannotCopy(
-                f"this {name} was created in the loop, so read= has no object to restore: create it before the loop"
+                f"this {name} was created {words().in_the_loop}, so read= has no object to restore: create it "
+                f"{words().before_the_loop}"
             )
 
     kind = InSharedDirectory if is_collective else InDirectory
@@ -439,9 +441,9 @@ class _Reduce:
         has_pickle = hasattr(value, "__setstate__") or type(value).__reduce__ is not object.__reduce__
         if self.save is not None and is_state and not (self.is_of_package and has_pickle):
             raise CannotCopy(
-                f"this {type(value).__name__} was created in the loop, so restore= has no object to restore: add make= "
-                f"to tg.register({self.name}, ...), a function that builds a new object from a state. If save= "
-                "returned this object, return arrays or bytes instead"
+                f"this {type(value).__name__} was created {words().in_the_loop}, so restore= has no object to "
+                f"restore: add make= to tg.register({self.name}, ...), a function that builds a new object from a "
+                "state. If save= returned this object, return arrays or bytes instead"
             )
         return None
 
@@ -454,6 +456,6 @@ def _make(cls: type | str, *state: object) -> object:
     if not isinstance(reduce, _Reduce) or reduce.make is None:
         name = cls if isinstance(cls, str) else cls.__name__
         raise UsageError(
-            f"the saved state has a {name} that was created in the loop: call tg.register({name}, make=...)"
+            f"the saved state has a {name} that was created {words().in_the_loop}: call tg.register({name}, make=...)"
         )
     return _call("make", reduce.name, reduce.make, *state)

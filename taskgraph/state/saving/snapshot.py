@@ -39,7 +39,7 @@ from taskgraph.state.finding.digest import WITH_ITEMS, Prints, RecordPrints, che
 from taskgraph.state.finding.entries import Entry, LeftOut, Slot, assign, delete
 from taskgraph.state.finding.listing import sizes_of
 from taskgraph.state.finding.outside import Outside
-from taskgraph.state.finding.walk import INSTEAD, Refused, RefusedPart, Unkeepable, reach, walk
+from taskgraph.state.finding.walk import Refused, RefusedPart, Unkeepable, reach, walk
 from taskgraph.state.objects import random_state, settings
 from taskgraph.state.objects.kinds import BASE, LOCK, OBJECT, SCRATCH, SEQUENCE, can_be_pickled, kind_of
 from taskgraph.state.objects.locks import is_held
@@ -50,6 +50,7 @@ from taskgraph.state.registry import holdings
 from taskgraph.state.registry.adapter import adapter_of, full_name, libraries, load_adapters
 from taskgraph.state.registry.kind import Hooks, Kind
 from taskgraph.state.registry.remedies import how_to_save
+from taskgraph.state.registry.words import words
 from taskgraph.state.saving import pickling
 from taskgraph.state.saving.register import check_registrations
 from taskgraph.state.saving.remade import Remade, unsaveable
@@ -254,7 +255,7 @@ class LoopState:
         """Return the text that explains why the value at `path` may differ after a restore, and how to fix that."""
         return (
             "the setup code must do the same each time. If it does, a library has not restored all of its object: keep "
-            "plain values and create the object in each step, or use tg.register to define how it is saved"
+            f"plain values and create the object in each {words().step}, or use tg.register to define how it is saved"
         )
 
     def differs_between_processes(self, path: str) -> bool:
@@ -397,7 +398,8 @@ class LoopState:
         """Raise `Unkeepable` if a lock is held, which a restart cannot restore."""
         for path, (value, kind) in self._found.items():
             if kind is LOCK and is_held(value):
-                raise Refused(path, "a lock that is held across steps: release it within the step")
+                step = words().step
+                raise Refused(path, f"a lock that is held across {step}s: release it within the {step}")
 
     def _release_unreferenced_arrays(self) -> None:
         """Forget the large arrays that only this object keeps alive, so that their memory is freed.
@@ -519,9 +521,9 @@ class LoopState:
                     if not re.search(r" (closure|default) |\.__self__", slot.path[len(path) :]):
                         inner, value = slot.path, slot.value
                         break
-                instead = _ITERATOR_ADVICE if hasattr(type(value), "__next__") else INSTEAD
+                instead = _ITERATOR_ADVICE if hasattr(type(value), "__next__") else words().instead
                 return Refused(inner, f"an object that cannot be saved: {str(own).rstrip('.')}. {instead}", path)
-        return Unkeepable("the state of the loop", f"impossible to save: {error}")
+        return Unkeepable(f"the state of {words().the_loop}", f"impossible to save: {error}")
 
     def restore(self, state: Packed, needs_all: bool) -> None:
         """Restore a state: fill the objects in place, assign the variables, and verify the checksums.
@@ -671,7 +673,7 @@ def content_at(path: str, value: Any, kind: Kind, *, may_borrow: bool = True) ->
     except Exception as error:
         if kind.is_given:
             raise Unkeepable(path, f"an object that cannot be saved: {error}") from error
-        raise Refused(path, f"an object that cannot be saved now: {error}. {INSTEAD}") from error
+        raise Refused(path, f"an object that cannot be saved now: {error}. {words().instead}") from error
 
 
 def _fill(path: str, value: Any, kind: Kind, content: Any) -> None:
