@@ -1,8 +1,8 @@
 """The messages that a rank has received for its member, and when they are handled.
 
-There is no receiving thread. The transport delivers messages from inside its waits, so one can arrive in the middle of
-an action that sends or waits. It is then queued, so that nothing changes between two actions. Only while an epoch runs
-is a message handled at once, inside the wait for values.
+Only the main thread handles messages. The transport delivers them from inside its waits, so one can arrive in the
+middle of an action that sends or waits. It is then queued, so that nothing changes between two actions. Only while an
+epoch runs is a message handled at once, inside the wait for values.
 """
 
 cimport cython

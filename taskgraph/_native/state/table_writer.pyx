@@ -68,10 +68,14 @@ cdef class Buffer:
     cdef inline char* extend(self, Py_ssize_t count) except NULL:
         """Add some bytes, and return where they are."""
         if self.size + count > self.capacity:
-            PyByteArray_Resize(self.memory, 2 * (self.size + count))
-            self.data, self.capacity = PyByteArray_AS_STRING(self.memory), len(self.memory)
+            self.grow(2 * (self.size + count))      # a call of its own, so that the compiler inlines the rest
         self.size += count
         return self.data + self.size - count
+
+    cdef int grow(self, Py_ssize_t capacity) except -1:
+        PyByteArray_Resize(self.memory, capacity)
+        self.data, self.capacity = PyByteArray_AS_STRING(self.memory), capacity
+        return 0
 
     cdef inline int add(self, const char* text) except -1:
         memcpy(self.extend(strlen(text)), text, strlen(text))
@@ -102,11 +106,15 @@ cdef class Buffer:
         cdef char[2 * MOST_DIGITS] digits       # twice as many, so that a copy of a fixed length stays within them
         cdef int first = MOST_DIGITS
         cdef uint64_t rest = -<uint64_t>value if value < 0 else <uint64_t>value
+        while rest >= 10_000:                   # each division waits for the one before
+            first -= 4
+            memcpy(digits + first, PAIRS + 2 * (rest % 10_000 // 100), 2)
+            memcpy(digits + first + 2, PAIRS + 2 * (rest % 10_000 % 100), 2)
+            rest //= 10_000
         while rest or first == MOST_DIGITS:
-            first -= 2
-            memcpy(digits + first, PAIRS + 2 * (rest % 100), 2)
-            rest //= 100
-        first += digits[first] == ord("0")
+            first -= 1
+            digits[first] = ord("0") + rest % 10
+            rest //= 10
         if value < 0:
             self.add(b"-")
         memcpy(self.extend(MOST_DIGITS), digits + first, MOST_DIGITS)

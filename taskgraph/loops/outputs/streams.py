@@ -11,10 +11,11 @@ import fcntl
 import os
 import re
 import stat
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from taskgraph.core.system.memory_maps import memory_maps
 from taskgraph.state.outputs.locks import is_own, opened
 
 _GFORTRAN = re.compile(r"/libgfortran[^/]*\.so\.5")  # of GCC 8 and later
@@ -74,16 +75,9 @@ def descriptors(follows: Callable[[str], bool]) -> list[Descriptor]:
     return found
 
 
-def _mappings() -> Iterator[tuple[str, str]]:
-    with open("/proc/self/maps", errors="surrogateescape") as maps:
-        for line in maps:
-            if (at := line.find("/")) > 0:
-                yield line.split(None, 2)[1], line[at:-1]
-
-
 def mapped_files(follows: Callable[[str], bool]) -> list[str]:
     """Return the files that `follows` accepts and that this process has mapped as shared, writable memory."""
-    return sorted({path for access, path in _mappings() if access[1] + access[3] == "ws" and follows(path)})
+    return sorted({one.file for one in memory_maps("/") if one.access[1::2] == "ws" and follows(one.file)})
 
 
 class Runtimes:
@@ -96,7 +90,7 @@ class Runtimes:
     def find(self) -> None:
         """Find the open Fortran units, and index them by descriptor."""
         self._units.clear()
-        for path in {path for _, path in _mappings() if _GFORTRAN.search(path)}:
+        for path in {one.file for one in memory_maps("gfortran") if _GFORTRAN.search(one.file)}:
             with suppress(OSError):
                 library = ctypes.CDLL(path, os.RTLD_NOLOAD)
                 for unit in map(ctypes.c_int, _UNITS):
