@@ -55,3 +55,11 @@ def test_the_libraries_of_such_a_script_still_close_their_files(tmp_path):
     assert run(tmp_path, STOP, "file = h5py.File('out.h5', 'w'); file['x'] = [1, 2]").returncode == 75
     with h5py.File(tmp_path / "out.h5") as file:
         assert list(file["x"]) == [1, 2]
+
+
+@pytest.mark.slow
+def test_a_log_that_cannot_be_written_is_no_success(tmp_path):
+    script = SCRIPT.replace('checkpoint="saved"', 'log="rows.csv"')
+    (tmp_path / "parts.py").write_text(script.format(fate="ctx.log(loss=0.5); os.mkdir('rows.csv')", after=""))
+    done = alone(tmp_path, "parts.py")
+    assert done.returncode == 1 and "the log cannot be written" in done.stderr, done
