@@ -18,8 +18,8 @@ from taskgraph.ids import TaskId
 from taskgraph.spelling import size
 
 _ELSE = (
-    "set TASKGRAPH_DIRECTORY to a local disk, pass snapshots='disk' or backups=0, run fewer tasks on each host, or "
-    "exclude data that the program can recompute (tg.scratch)"
+    "set TASKGRAPH_DIRECTORY to a local disk, pass snapshots='disk', backups=0 or checkpoint=False, run fewer tasks on "
+    "each host, or exclude data that the program can recompute (tg.scratch)"
 )
 
 _WITH_BACKUP = 2 * SLOTS + 1
