@@ -65,7 +65,8 @@ def test_a_job_runs_within_its_limit_or_is_refused_before_its_first_step(group, 
     assert refused.status == 1, refused
     assert refused.stdout.count("a step") <= (kind == "tg.run")  # the task that comes first finds room
     assert re.search(REFUSAL, refused.stderr), refused
-    done = group.run(script, 2400)
+    assert "checkpoint=False" in refused.stderr
+    done = group.run(script, 2400, checkpoint="off")
     assert (done.status, done.stdout) == (0, "a step\n" * 12), done
 
 
@@ -75,10 +76,10 @@ def test_a_resume_with_too_little_memory_is_refused_and_keeps_its_checkpoint(gro
     stopped = group.run(script, ENOUGH, checkpoint=place, env={"STOP": ""})
     assert stopped.status == 75, stopped
     for mib in (TOO_LITTLE, 1300):
-        refused = group.run(script, mib, checkpoint=place)
+        refused = group.run(script, mib, checkpoint=place, env={"STOP": ""})
         assert (refused.status, refused.stdout) == (1, ""), refused
         assert re.search(REFUSAL, refused.stderr), refused
-    done = group.run(script, ENOUGH, checkpoint=place)
+    done = group.run(script, ENOUGH, checkpoint=place, env={"STOP": ""})
     assert done.status == 0, done
     assert 0 < done.stdout.count("a step") <= 6
 
@@ -87,8 +88,9 @@ def test_a_resume_with_too_little_memory_is_refused_and_keeps_its_checkpoint(gro
 def test_a_loop_on_disk_needs_twice_its_state_and_is_refused_with_less(group, tmp_path, kind):
     script = write(tmp_path, BODY.format("u += 1") + CALLS[kind])
     on_disk = {"checkpoint": tmp_path / "checkpoints", "snapshots": "disk"}
-    for env, status in ({"STOP": ""}, 75), ({}, 0):  # at the start, and at a resume
-        refused = group.run(script, 1200, **on_disk)
+    env = {"STOP": ""}
+    for status in 75, 0:  # at the start, and at a resume
+        refused = group.run(script, 1200, env=env, **on_disk)
         assert refused.status == 1 and re.search(REFUSAL, refused.stderr), refused
         done = group.run(script, TOO_LITTLE, env=env, **on_disk)
         assert done.status == status, done

@@ -7,6 +7,7 @@ import plain
 import taskgraph as tg
 
 EPOCHS, SECONDS, SIZE = plain.arguments()
+PACE = tg.scratch([SECONDS])  # a test may resume the same computation without the pauses
 
 
 class Cell(tg.Task):
@@ -20,7 +21,7 @@ class Cell(tg.Task):
 
     def give(self, ins, outs):
         if self.id == 0:
-            plain.begin(self.ctx.epoch, SECONDS)
+            plain.begin(self.ctx.epoch, *PACE)
         outs[0].put(self.u[:500])
 
     def take(self, ins, outs):
