@@ -176,7 +176,7 @@ class Config:
     strict: Annotated[int, takes.FLAG] = 1
     """End a [graph](graphs.md#protected-or-not), [`tg.run`](loops.md#protected-or-not),
     [`tg.steps`](steps.md#protected-or-not), a pool or a trainer that knows of lost state or a wrong result. `False`
-    accepts the risk, with a warning."""
+    accepts the risk, with a warning, except for a pool's call that changes a global array."""
     list_state: Annotated[int, takes.FLAG, ProgramKind.RUN] = 0
     """Print what is saved."""
     outputs: Annotated[bool | tuple[str, ...], takes.PATHS, ProgramKind.STEPS] = True

@@ -18,7 +18,7 @@ import numpy as np
 
 from taskgraph.core.tasks.leaves import PackedLeaf
 from taskgraph.core.tasks.pieces import OwnRows, copy_pieces, reduce_scatter
-from taskgraph.core.tasks.segments import Layout, Segments
+from taskgraph.core.tasks.segments import FrameLayout, Segments
 
 cdef enum:
     MOST_REMEMBERED = 16
@@ -81,7 +81,7 @@ cdef class LongValues:
             Whether each is an array with memory of its own. One that may still be on its way is a read-only view.
         """
         plan, codec = self.routes.plan, self.conversation.collective.runner.codec
-        make = partial(Layout, announcements, plan, self.routes.process_of, LONG_VALUE_BYTES)
+        make = partial(FrameLayout, announcements, plan, self.routes.process_of, LONG_VALUE_BYTES)
         layout = self.rounds_for(tuple(announcements), make)
         segments = Segments(layout, frames, _typed, _empty)
         frames.clear()

@@ -30,7 +30,7 @@ CombinePieces: TypeAlias = Callable[..., NDArray[Any]]
 _UP, _COPY = range(2)
 
 
-class Items(Protocol):
+class FlatArray(Protocol):
     """A flat array, or something that stands for one."""
 
     def __getitem__(self, items: slice, /) -> NDArray[Any]: ...
@@ -118,7 +118,7 @@ def _combined(
     return found[0], one.receives[subtree][0].process != own
 
 
-def copy_pieces(rounds: Sequence[CopyRound], own: int, array: Items, send: Send) -> Waiting[None]:
+def copy_pieces(rounds: Sequence[CopyRound], own: int, array: FlatArray, send: Send) -> Waiting[None]:
     """Send items of an array, and fill in those that arrive. An item that was sent is not written again."""
     for level, sends, receives in rounds:
         for process, start, stop in _beginning_after(sends, own):

@@ -38,7 +38,7 @@ class Segment(NamedTuple):
     form: object = None
 
 
-class Layout:
+class FrameLayout:
     """Where the frames of some announced values lie, and the rounds that bring them to all processes.
 
     The values follow each other in the order in which the processes own the items. So if all processes have equally
@@ -94,7 +94,7 @@ class Layout:
 
 
 class Segments:
-    """The memory of one process for a `Layout`, which `copy_pieces` can index like an array.
+    """The memory of one process for a `FrameLayout`, which `copy_pieces` can index like an array.
 
     Parameters
     ----------
@@ -113,7 +113,7 @@ class Segments:
 
     def __init__(
         self,
-        layout: Layout,
+        layout: FrameLayout,
         frames: Mapping[int, Sequence[NDArray[Any]]],
         typed: Callable[[NDArray[Any], object], NDArray[Any]],
         empty: Callable[[Segment], NDArray[Any]],

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from taskgraph.core.protocol.piece_plan import PiecePlan
 from taskgraph.core.tasks.pieces import Announcement
-from taskgraph.core.tasks.segments import Layout, Segments
+from taskgraph.core.tasks.segments import FrameLayout, Segments
 
 LONG = 200
 lengths = st.lists(st.sampled_from([0, 1, 64, 199, 200, 256, 1001]), min_size=1, max_size=3).filter(any)
@@ -20,7 +20,7 @@ def test_each_process_gets_each_frame_and_never_writes_to_a_long_one_of_its_own(
     frames = {task: [np.frombuffer(random.bytes(n), np.uint8) for n in ns] for task, (_, ns) in enumerate(values)}
     announced = [Announcement(task, tuple(ns), None) for task, (_, ns) in enumerate(values)]
     plans = [PiecePlan(dict(enumerate(hosts)), list(process_of.values()), own) for own in range(len(hosts))]
-    layouts = [Layout(announced, plan, process_of, LONG) for plan in plans]
+    layouts = [FrameLayout(announced, plan, process_of, LONG) for plan in plans]
     memories = [
         Segments(
             layout,
