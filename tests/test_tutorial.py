@@ -84,10 +84,11 @@ def follow_the_tutorial(directory, program, commands):
                 (directory / "linger").unlink()
             done = job.finish(LIMIT_S)
             assert (done.status, RESULT.findall(done.stdout)) == (0, RESULT.findall(shown)), f"{line}\n{done}"
+            assert "may differ" not in done.stderr and "undid" not in done.stderr, done  # the program writes no file
             for event in "goes on at step [1-9]", "walk +running +2 ranks", "walk has stopped":
                 assert not re.search(event, shown) or re.search(event, done.stdout + done.stderr), done
     assert len(RESULT.findall(SESSION)) >= 4
-    assert not (directory / ".taskgraph-checkpoints").exists()
+    assert not [path.name for path in directory.iterdir() if path.name.startswith((".taskgraph", "request", "answer"))]
     assert "resume at step" in (directory / "walk.html").read_text(encoding="utf-8")
 
 

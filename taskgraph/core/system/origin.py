@@ -7,8 +7,8 @@ import os
 import sys
 import threading
 import types
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
@@ -158,6 +158,19 @@ def own_work() -> Iterator[None]:
     finally:
         if is_first:
             _own_work.discard(thread)
+
+
+journal_pauses: list[Callable[[], AbstractContextManager[None]]] = []
+"""A journal sees every change to a file, even within `own_work`. Each of these hides a thread's changes from one."""
+
+
+@contextmanager
+def own_changes() -> Iterator[None]:
+    """Keep this thread's changes to taskgraph's files, which may lie among the program's, from being rolled back."""
+    with ExitStack() as stack:
+        for pause in journal_pauses:
+            stack.enter_context(pause())
+        yield
 
 
 _STANDARD = os.path.dirname(os.__file__)

@@ -22,6 +22,7 @@ from typing import Any
 
 from taskgraph.core.checkpoints.place import locate
 from taskgraph.core.system.files import open_private
+from taskgraph.core.system.origin import own_changes
 from taskgraph.errors import CheckpointError, TaskgraphError
 
 RECORD = "record.json"
@@ -155,7 +156,8 @@ class RecordPlace:
     @contextmanager
     def _errors(self, doing: str) -> Iterator[None]:
         try:
-            yield
+            with own_changes():
+                yield
         except TaskgraphError:
             raise
         except Exception as error:  # each filesystem has errors of its own

@@ -19,6 +19,7 @@ from taskgraph.config import from_environment
 from taskgraph.core.engine.host.early_failures import leave_failure
 from taskgraph.core.protocol.relaunch import HostFailure
 from taskgraph.core.system.causes import Cause, fault_of
+from taskgraph.core.system.origin import journal_pauses
 from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.errors import Interrupted, UsageError
 from taskgraph.launch.lone_rank import is_misled
@@ -35,6 +36,7 @@ def watch_start() -> None:
     """Load ``libjournal.so``, and record what the script does from now on."""
     program_start.listen()
     listeners.append(program_start.hear)
+    journal_pauses.append(program_start.unrecorded)
     atexit.register(program_start.leave_at_exit)
     atexit.register(program_start.temporaries.remove_links)
 
