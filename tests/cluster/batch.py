@@ -21,6 +21,8 @@ from taskgraph.testing import spmd
 RING = ROOT / "tests" / "programs" / "ring.py"
 TASKS, EPOCHS, MS = 9, 160, 50
 LIMIT_S = 180.0
+_EXTERN = re.compile(r"slurmstepd: \[\d+\.extern\]|sleep 100000000")
+"""The processes of Slurm's own step, which it sometimes fails to end on a busy machine."""
 LEASE_S: float = next(field.default for field in fields(Config) if field.name == "lease_s")
 PAST_LEASE_S = 2.5 * LEASE_S
 """So long after its last word a host counts as dead everywhere."""
@@ -165,7 +167,7 @@ def leftovers(lab: Lab, hosts: Sequence[str]) -> list[str]:
     """Return what there is of any job on these hosts: processes, shared memory, temporary files."""
     found = []
     for host in hosts:
-        found += [f"{host}: {words}" for words in lab.processes(host).values()]
+        found += [f"{host}: {words}" for words in lab.processes(host).values() if not _EXTERN.fullmatch(words)]
         for place in ("/dev/shm", "/tmp"):
             names = lab.admin(host, "ls", "-A", place).split()
             names = [name for name in names if not name.startswith("hydra_hwloc_")]  # MPICH tells nobody of this one
