@@ -82,7 +82,8 @@ def test_a_host_that_is_cut_off_for_longer_than_its_lease_and_comes_back_does_no
 
 
 def test_with_srun_as_the_launcher_a_job_survives_the_death_of_a_rank(lab: Lab, submit: Callable[..., Batch]):
-    job = submit(ring("-n", 5, "--launcher", "srun", "--mpi=pmix"), *THREE_HOSTS)
+    command = ring("-n", 5, "--launcher", "srun", "--mpi=pmix")
+    job = submit(command, *THREE_HOSTS, env={"TASKGRAPH_PROTECT_EVERY": "1"})
     job.wait_for_line(f"^epoch {SHORT}$")
     kill(lab, "n2", ranks(lab, "n2")[0])
     assert_right(job)
