@@ -19,7 +19,7 @@ _LAUNCHER = ("--with-ft", "ulfm", "--oversubscribe", "--allow-run-as-root", "-n"
 _SUPERVISOR = (sys.executable, "-B", "-m", "taskgraph", "run", "--relaunches", "0")
 WITH_RANKS = {"sharded": 2}
 """These have a process group of PyTorch, and their samples are written by so many ranks."""
-WITH_JOURNAL = ("outputs", "older_file")
+WITH_JOURNAL = ("outputs",)
 """These run under ``taskgraph run``, which preloads the library that records what compiled code does to files."""
 WITH_SUMS = ("graph_trainer", "graph_shuffled")
 """A trainer refuses to begin with their losses, which are sums to keep the arithmetic exact."""
@@ -95,7 +95,7 @@ def _pack(release: str, program: str, directory: Path) -> None:
 
 def _to_resume(program: str) -> dict[str, str]:
     """Return the variables that continue a stopped run. Tasks read ``STOP_AT``, so it belongs to their computation."""
-    if program in ("graph_settled", *WITH_JOURNAL):  # it repeats the epoch of its stop, or has read ``DIE_AT``
+    if program == "graph_settled":  # it repeats the epoch of its stop
         return {"TASKGRAPH_RESUME": "changed"}
     return {} if program.startswith("pooled") else {"STOP_AT": "11" if program == "graph" else "5"}
 
@@ -114,7 +114,7 @@ def write(release: str, program: str) -> dict[str, object]:
         else:
             run(stopped, program, (), STOP_AT="5", **accepted)
         if program in WITH_JOURNAL:  # so that the files are ahead of the checkpoint
-            run(stopped, program, DIE_AT="8", TASKGRAPH_RESUME="changed")
+            run(stopped, program, DIE_AT="8")
         _pack(release, program, stopped)
         unpack(release, program, resumed)
         environ = _to_resume(program)

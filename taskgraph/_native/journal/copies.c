@@ -24,7 +24,7 @@
 
 enum { BLOCK = 4096, FILES = 1024, READERS = 256, FINGERPRINT = 256, MOST_RESERVE = 1 << 30 };
 /* The largest range of a file from before the job that the setup code of a relaunch copies. */
-enum { MAX_FOREIGN_RANGE = 64 << 20 };
+enum { MAX_FOREIGN_RANGE = 64 << 20, MAX_POSSIBLE_RANGE = 16 << 20 };
 #define TICK_NS 20000000 /* file times come from the kernel's last timer tick, so they may be this early */
 
 static File files[FILES];
@@ -33,13 +33,6 @@ static int64_t spent, spent_in, copies;
 
 /* Return whether the current phase makes copies. A first launch's setup code and tg.on_commit are never undone. */
 static bool makes_copies(void) { return settings->phase != NOTES && thread_phase != COMMIT; }
-
-/* Return whether a rollback might undo this process's change to `path`. Changes by a child process are undone only for
- * paths in outputs=, or in the setup code, where a child such as `rm -r out` acts on behalf of the program. */
-static bool may_be_undone(const char *path) {
-    Scope scope = scope_of(path);
-    return scope == NAMED || (scope == FOLLOWED && (!is_child || settings->phase == START));
-}
 
 /* ---- reading a file of the program ----
  *
@@ -278,10 +271,9 @@ static bool predates_job(File *file, int fd) {
 }
 
 /* Copy the blocks of a range that this process has not yet copied in this segment. Return false if a needed copy
- * failed. One of `fd` (-1) and `path` (NULL) may be omitted. A file from before the job is normally not copied, since
- * it is not rolled back. `is_replaced` overrides that: the change may replace all content, which makes the file the
- * job's own. */
-bool keep_range(File *file, int fd, const char *path, off_t offset, size_t length, bool is_replaced) {
+ * failed. One of `fd` (-1) and `path` (NULL) may be omitted. `change` decides whether a file from before the job is
+ * copied too. */
+bool keep_range(File *file, int fd, const char *path, off_t offset, size_t length, Overwrite change) {
     char found[PATH_MAX];
     bool is_all_kept = true;
     if (!makes_copies() || offset >= file->size || !length) return true;
@@ -297,7 +289,8 @@ bool keep_range(File *file, int fd, const char *path, off_t offset, size_t lengt
         /* The setup code of a relaunch must not destroy files from before the job either. But a huge range of such a
          * file is most likely an input that is mapped writable and hardly written, so it is not copied. */
         bool is_owed = must_copy() && to - from <= MAX_FOREIGN_RANGE;
-        if (may_be_undone(path) && (is_replaced || is_owed || scope_of(path) == NAMED || !predates_job(file, fd)))
+        bool is_worth = change == CERTAIN || (change == POSSIBLE && to - from <= MAX_POSSIBLE_RANGE);
+        if (is_followed(path) && (is_worth || is_owed || scope_of(path) == NAMED || !predates_job(file, fd)))
             is_all_kept &= keep_bytes(fd, path, from, to);
         else record((Record){"bytes", path, .size = to - from, .offset = from, .at = NOT_NEEDED});
         if (!is_all_kept && must_copy()) return false;
@@ -359,7 +352,7 @@ bool keep_file(const char *path, const struct stat *status, bool is_unlinked) {
     char name[64];
     File *file = known(status->st_dev, status->st_ino);
     name_copy(name);
-    bool is_needed = makes_copies() && !(file && file->is_new) && may_be_undone(path);
+    bool is_needed = makes_copies() && !(file && file->is_new) && is_followed(path);
     bool is_kept = is_needed && afford(status->st_size);
     if (is_kept && !link_in_journal(path, status, name)) {
         if (is_unlinked && must_copy() && errno != EXDEV && move_into_journal(path, status, name)) return true;
@@ -367,7 +360,7 @@ bool keep_file(const char *path, const struct stat *status, bool is_unlinked) {
     }
     if (is_needed && !is_kept && must_copy()) return false;
     Record line = removal(path, status, is_kept ? name : "");
-    line.at = may_be_undone(path) ? 0 : NOT_NEEDED;
+    line.at = is_followed(path) ? 0 : NOT_NEEDED;
     return record(line);
 }
 
@@ -379,7 +372,7 @@ bool keep_file(const char *path, const struct stat *status, bool is_unlinked) {
  * number. The others wait until the inode has changed, so that all ranks open the same file. */
 void swap_for_empty(const char *path, struct stat *status) {
     char name[64], twin[64];
-    if (status->st_nlink == 1 && status->st_uid == geteuid() && may_be_undone(path) && afford(status->st_size)) {
+    if (status->st_nlink == 1 && status->st_uid == geteuid() && is_followed(path) && afford(status->st_size)) {
         snprintf(name, sizeof name, "%ld.inode.%lu", (long)settings->segment, (unsigned long)status->st_ino);
         name_copy(twin);
         int fd = open_in_journal(twin, O_EXCL);

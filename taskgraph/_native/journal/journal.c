@@ -153,7 +153,7 @@ static bool opening(Change *change, int directory, const char *name, int flags) 
     if (!change->is_emptied && (!change->is_blind || flags & O_APPEND)) return true;
     if (change->is_emptied) file->older_size = 0;
     if (!is_recorded && status.st_size && settings->phase == START) return false;
-    return keep_range(file, -1, change->path, 0, TO_THE_END, change->is_emptied);
+    return keep_range(file, -1, change->path, 0, TO_THE_END, change->is_emptied ? CERTAIN : POSSIBLE);
 }
 
 bool before_open(Change *change, int directory, const char *path, int flags, bool is_blind) {
@@ -369,9 +369,9 @@ bool before_write(Write *write, int fd, off_t offset, size_t length) {
     if (is_being_written(fd)) {
         bool is_append = fcntl(fd, F_GETFL) & O_APPEND;
         if (offset == AT_POSITION) offset = is_append ? 0 : lseek(fd, 0, SEEK_CUR);
-        bool is_rewrite = !is_append && offset == descriptors[fd].rewritten;
-        if (is_rewrite && length < TO_THE_END) descriptors[fd].rewritten += length;
-        if (file && !is_append && offset >= 0) is_safe = keep_range(file, fd, NULL, offset, length, is_rewrite);
+        if (!is_append && offset == descriptors[fd].rewritten && length < TO_THE_END)
+            descriptors[fd].rewritten += length;
+        if (file && !is_append && offset >= 0) is_safe = keep_range(file, fd, NULL, offset, length, CERTAIN);
         if (offset >= 0) announce_write(write, fd, offset, length, is_append);
     }
     return leave_or_refuse_write(is_safe, fd);
@@ -391,7 +391,7 @@ bool before_truncate(Write *write, int fd, off_t length) {
         if (is_emptied) record((Record){"emptied", path});
         if (is_emptied && file) file->older_size = 0;
         record((Record){"cut", path});
-        if (file) is_safe = keep_range(file, fd, NULL, length, TO_THE_END, is_emptied);
+        if (file) is_safe = keep_range(file, fd, NULL, length, TO_THE_END, CERTAIN);
         announce_write(write, fd, length, 0, false);
     }
     return leave_or_refuse_write(is_safe, fd);
@@ -417,7 +417,7 @@ bool before_blind_write(int fd, off_t offset, size_t length) {
         descriptors[fd].is_blind = true;
         if (offset == AT_POSITION) offset = lseek(fd, 0, SEEK_CUR);
         if (file && offset >= 0 && !(fcntl(fd, F_GETFL) & O_APPEND))
-            is_safe = keep_range(file, fd, NULL, offset, length, false);
+            is_safe = keep_range(file, fd, NULL, offset, length, POSSIBLE);
     }
     return leave_or_refuse_write(is_safe, fd);
 }
@@ -433,7 +433,7 @@ bool before_map(int fd, off_t offset, size_t length) {
         record_status("open", path, &status, BLIND);
         settings->has_maps = true;
     }
-    return leave_or_refuse_write(!file || keep_range(file, fd, NULL, offset, length, false), fd);
+    return leave_or_refuse_write(!file || keep_range(file, fd, NULL, offset, length, MAPPED), fd);
 }
 
 /* Add a mapping to the table, except on a network file system. There the server may set the modification time long
@@ -506,7 +506,7 @@ void tg_journal_hold(const char *path, int fd, int64_t unseen, int is_preloaded)
         if (fd < 0) hold_mapped(path, &status);
         else record_status("size", path, &status, fingerprint(fd, path, status.st_size));
         if (is_preloaded && may_be_output(fd) && adopt(fd, false)) descriptors[fd].tally.log = -1;
-        keep_range(file_of(path, &status), fd, path, unseen, TO_THE_END, false);
+        keep_range(file_of(path, &status), fd, path, unseen, TO_THE_END, fd < 0 ? MAPPED : POSSIBLE);
     }
     leave();
 }

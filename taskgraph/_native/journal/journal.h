@@ -155,7 +155,10 @@ typedef struct {
 File *known(dev_t device, ino_t inode);
 File *remember(const char *path, const struct stat *status, bool is_new);
 File *file_of(const char *path, const struct stat *status);
-bool keep_range(File *file, int fd, const char *path, off_t offset, size_t length, bool is_replaced);
+/* Whether a range is about to be overwritten, may be so by writes that we do not see, or is mapped. Programs map their
+ * inputs writable without meaning to write them. */
+typedef enum { CERTAIN, POSSIBLE, MAPPED } Overwrite;
+bool keep_range(File *file, int fd, const char *path, off_t offset, size_t length, Overwrite change);
 bool keep_file(const char *path, const struct stat *status, bool is_unlinked);
 void swap_for_empty(const char *path, struct stat *status);
 int64_t fingerprint(int fd, const char *path, off_t size);

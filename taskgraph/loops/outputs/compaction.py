@@ -71,7 +71,7 @@ class _Merger:
         turn = self._turns.get(record.path)
         if turn is not None and self._is_absorbed(turn, record):
             return
-        if record.kind in ("cached", "drained", "updated"):
+        if record.kind in ("cached", "drained"):
             if (record.kind, record.path) in self._notes:
                 return
             self._notes.add((record.kind, record.path))

@@ -48,7 +48,7 @@ from taskgraph.loops.outputs.report import FileReport, describe_salvage, listed,
 from taskgraph.loops.outputs.start import ProgramStart
 from taskgraph.loops.outputs.syncing import Syncer
 from taskgraph.loops.outputs.temporaries import may_be_of_other_rank
-from taskgraph.loops.outputs.written_files import MOST_BYTES, Contents
+from taskgraph.loops.outputs.written_files import Contents
 from taskgraph.notices import say
 from taskgraph.state.outputs import locks
 from taskgraph.state.outputs.emptied import size_of
@@ -300,7 +300,7 @@ class RecordedFiles:
             if one in self._not_ours:
                 recorder.disown(one)
         self._start.follow_appended(self.mark.appended)
-        self._start.on_append, self._start.on_update = self._follow_if_temporary, self._follow_if_small
+        self._start.on_append = self._follow_if_temporary
         self._record_open_files()
 
     def _follow_if_temporary(self, path: str) -> None:
@@ -312,16 +312,6 @@ class RecordedFiles:
             is_wanted = is_wanted and not may_be_of_other_rank(path)
         if is_wanted and (path in self.written or frame_of_program() is not None):
             self._start.follow_appended([path])
-
-    def _follow_if_small(self, path: str) -> None:
-        """Let the journal roll back an older file that a step may read and overwrite, unless copies cost too much."""
-        assert self._recorder is not None
-        with own_work():
-            path = os.path.realpath(path)
-            is_wanted = self._follows(path) and not self._is_ours(path) and 0 <= size_of(path) <= MOST_BYTES
-        if is_wanted:
-            self._start.follow_updated(path)
-            self._recorder.note("updated", path)
 
     def _report_gaps(self) -> None:
         """Report the open files that a resume could not restore."""
@@ -504,18 +494,13 @@ class RecordedFiles:
         """
         assert self._recorder is not None
         recorder = self._recorder
-        for path in self.written.open_in("r"):
-            self._follow_if_small(path)
         for one in (one for one in self._held.descriptors if self._follows(one.path)):
             if recorder.is_preloaded:
                 blind_from = one.offset if recorder.flush(one.fd) and not one.flags & os.O_APPEND else None
             else:
-                may_overwrite = one.flags & (os.O_RDWR | os.O_APPEND) == os.O_RDWR
-                # A database must not pass for a file that has only grown.
-                is_undone = self._is_ours(one.path) or one.path in self._start.updated
-                blind_from = 0 if may_overwrite and (is_undone or one.path not in self.written) else None
+                blind_from = 0 if one.flags & (os.O_RDWR | os.O_APPEND) == os.O_RDWR else None
             recorder.hold(one.path, one.fd, blind_from)
-        for path, fd in self.written.open_in("a").items():
+        for path, fd in self.written.appending().items():
             self._follow_if_temporary(path)
             if path in self._start.appended:
                 recorder.hold(path, fd, None)

@@ -50,9 +50,11 @@ from taskgraph.loops.outputs.records import (
 )
 from taskgraph.loops.outputs.salvage import Salvage
 from taskgraph.loops.outputs.undo import StepRefused, Undoer
+from taskgraph.state.outputs.locks import opened
 from taskgraph.state.outputs.scope import HOME
 from taskgraph.state.outputs.stash import Stash
 
+_OF_SQLITE = b"SQLite format 3\0"
 NO_ROOM = errno.ENOSPC, errno.EDQUOT
 _TAKES_OVER = (*MAKES, "rewrite", "mkdir", "removed", "rmdir", "renamed", "moved")
 
@@ -350,7 +352,15 @@ class FileJournal:
             is_named=is_named,
             is_kept=self._is_kept,
             was_taken=lambda path: self.stash.has_file(self.root / path),
+            is_database=self._is_database,
         )
+
+    def _is_database(self, path: str) -> bool:
+        with suppress(OSError):
+            if (self.root / path).is_file():
+                with opened(self.root / path) as file:
+                    return file.read(len(_OF_SQLITE)) == _OF_SQLITE
+        return False
 
     def _why_no_rollback(
         self, to: Destination, spans: Sequence[LogSpan], *, is_early: bool

@@ -3,9 +3,9 @@
 A rollback must not destroy the data of others, nor leave files in a state that never existed. The plan therefore
 follows five rules:
 
-1. Content is removed only from a file that the job owns, has only appended to, has opened with ``"r+"``, or names in
-``outputs=``, and only if there is no sign of another writer. Giving a file its old name back removes no content, so
-that is done for any file.
+1. Content is removed only from a file of which there is no sign of another writer. Unless the job owns the file or
+names it in ``outputs=``, it must also be no database, and no child may have been writing it at the boundary. Giving a
+file its old name back removes no content, so that is done for any file.
 2. `repeated.py` decides which changes of the repeated setup code are undone. Anything else that this code destroyed is
 saved by `salvage.py`.
 3. Some changes have to stay: those of another writer, those of an `on_commit` callback, and those whose old content was
@@ -47,6 +47,7 @@ from taskgraph.loops.outputs.repeated import Entries, RepeatedCode
 
 _PASSIVE = ("emptied", "boundary", "disturbed", *NOTES, *FACTS)
 _OF_APPENDS = ("open", "size", "wrote", "blind", "left", "drained")
+_WITHIN_TURN = ("bytes", "emptied", *NOTES)
 _NAME_CHANGES = ("removed", "rmdir", "renamed", "moved")
 
 
@@ -80,6 +81,8 @@ class Surroundings(NamedTuple):
         Paths for which the changes of the setup code are undone, in addition to the outputs of the loops.
     is_edited
         Whether the program was edited since it ran the recorded steps.
+    is_database
+        Returns whether a file is a database of SQLite.
     """
 
     status: consistency.Status
@@ -94,6 +97,7 @@ class Surroundings(NamedTuple):
     claims: Callable[[set[str], set[str]], Mapping[str, str]] = lambda paths, held: {}
     also_undone: Collection[str] = ()
     is_edited: bool = False
+    is_database: Callable[[str], bool] = lambda path: False
 
 
 @dataclass
@@ -164,9 +168,8 @@ def plan_undo(
         Why `steps` cannot be undone at all, if so. What the setup code has destroyed is restored even then.
     """
     by_path, is_named = _by_path(steps), now.is_named
-    taken = [path for path, records in by_path.items() if _only_append(records)]
-    taken += [one.path for one in steps if one.kind == "updated"]
-    own = {path for path in taken if not (before.of(path).is_ours or before.of(path).is_shared)}
+    others = (path for path in by_path if not (before.of(path).is_ours or before.of(path).is_shared))
+    own = {path for path in others if _is_undoable(path, by_path[path], now)}
     now = now._replace(is_named=lambda path: path in own or is_named(path))
     cached = {one.path: reasons.CACHE for one in steps if one.kind == "cached"}
     history = _History(before, steps, starts, now, is_whole=refusal not in (reasons.DAMAGED, reasons.UNRECORDED))
@@ -189,6 +192,7 @@ def plan_undo(
             walk.block(path, reasons.COMMITTED)
 
     passing = consistency.passing(history.steps, history.has_outlasted)
+    passing = {path for path in passing if not before.of(path).exists}  # else somebody had removed it meanwhile
     passing -= {one.path for one in plan.steps if one.kind == "removed" and one.other}  # the plan restores these
     plan.left = {path: why if path not in passing else "" for path, why in plan.left.items()} | cached
     _account_for_copies(plan, history, now)
@@ -204,9 +208,16 @@ def plan_undo(
 def _by_path(steps: Sequence[Change]) -> dict[str, list[Change]]:
     found: dict[str, list[Change]] = {}
     for one in steps:
-        for path in one.paths if one.kind not in (*FACTS, "updated") else ():
+        for path in one.paths if one.kind not in FACTS else ():
             found.setdefault(path, []).append(one)
     return found
+
+
+def _is_undoable(path: str, records: Sequence[Change], now: Surroundings) -> bool:
+    """Return whether the changes to a file are undone although the job does not own it."""
+    # A child that had the file open before the boundary has no first record, and may lag behind the steps.
+    # Programs share a database, and its writers take turns too quickly for sizes and times to tell them apart.
+    return records[0].kind not in _WITHIN_TURN and not now.is_database(consistency.main_file(path))
 
 
 def _only_append(records: Sequence[Change]) -> bool:
@@ -214,7 +225,6 @@ def _only_append(records: Sequence[Change]) -> bool:
     first, *later = records
     if first.kind == "new" and not any(one.kind in ("new", "wrote") and one.offset for one in records):
         return False  # the repeat writes it whole
-    # A child that had the file open before the boundary has no first record, and may lag behind the steps.
     return first.kind in ("new", "open", "size") and all(one.kind in _OF_APPENDS for one in later)
 
 

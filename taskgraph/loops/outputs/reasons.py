@@ -31,6 +31,7 @@ MARKER = (
 LOST = "the journal has no copy of their old content: that needs room on the disk, and within outputs_limit_mb="
 UNRECORDED = "the journal could not record a change to them, as on a full disk"
 EXCHANGED = "their names were swapped, which cannot be undone"
+NAME_TAKEN = "a step has renamed them, and a file that is not rolled back has the old name of one within them"
 BEYOND = "the journal does not reach back to this checkpoint"
 REWOUND = "a rewind has taken them back beyond this checkpoint, and the steps in between do not write them again"
 DAMAGED = "the journal is damaged"

@@ -29,7 +29,6 @@ size       The file is open, and has this `size` and `time`. `at` is a checksum 
 bytes      `size` bytes at `offset` are overwritten. The old bytes are in the copy named `other`, at position `at`.
 left       A process has closed the file, leaving it with this `size` and `time`.
 drained    At the boundary, an adapter has waited for the background thread that writes the file.
-updated    The program has opened the file with ``"r+"``, so it is rolled back as if ``outputs=`` named it.
 made       A link is created, or a file is moved here from an untracked path.
 mkdir      A directory is created.
 removed    The file is removed. The copy named `other` is the old file.
@@ -75,7 +74,7 @@ FINDS = ("open", "size", "rewrite")
 """The kinds of record that give the size of a file before a change."""
 FACTS = ("ours", "shared", "gone")
 """The kinds of record that a rollback writes to say who owns a file. They replace the logs that were undone."""
-NOTES = ("wrote", "blind", "cut", "left", "drained", "updated")
+NOTES = ("wrote", "blind", "cut", "left", "drained")
 """The kinds of record that only add details to a change that another record has announced."""
 
 Progress = tuple[int, int]

@@ -14,14 +14,14 @@ from collections.abc import Mapping, Sequence
 from taskgraph.loops.outputs.records import is_within
 from taskgraph.state.outputs.scope import HOME, SYSTEM, caches
 
-_NEVER, _CACHE, _OF_RANKS, _OF_ALL, _NAMED, _HIDDEN = "-", "?", "+", "*", "!", "."
+_NEVER, _CACHE, _TRACKED, _WHOLLY, _NAMED, _HIDDEN = "-", "?", "+", "*", "!", "."
 """The prefix characters of the rules.
 
 - `_NEVER`: not tracked.
 - `_CACHE`: a cache. Writes are noted for a warning, but are not undone.
-- `_OF_RANKS`: tracked, for rolling back the files that the ranks themselves have created or emptied.
-- `_OF_ALL`: like `_OF_RANKS`, but also for changes by child processes, and for files that are older than the job.
-- `_NAMED`: like `_OF_ALL`, but even inside a ``.cache`` directory.
+- `_TRACKED`: tracked. Of a file that is older than the job, large ranges that only may change are not copied.
+- `_WHOLLY`: like `_TRACKED`, but such ranges are copied too.
+- `_NAMED`: like `_WHOLLY`, but even inside a ``.cache`` directory.
 - `_HIDDEN`: like `_CACHE`, for the hidden directories in a home directory, which no rank then has to list. The path is
   that of the home directory, followed by ``/.``.
 """
@@ -41,10 +41,10 @@ def scope(root: str, named: Sequence[str], own: Sequence[str], *, follows_all: b
     own
         The paths that taskgraph itself writes.
     follows_all
-        Whether every change is to be undone, including those of child processes and those to older files.
+        Whether every change is to be undone, even one that needs a copy of a large or mapped older file.
     """
     never = [*SYSTEM, sys.prefix, sys.base_prefix, *filter(None, [os.environ.get("TMPDIR")]), *own]
-    usual = _OF_ALL if follows_all else _OF_RANKS
+    usual = _WHOLLY if follows_all else _TRACKED
     shared = [path for path in map(os.path.realpath, caches(os.environ)) if not is_within(root, path)]
     rules = {"/": usual} | dict.fromkeys(map(os.path.realpath, never), _NEVER) | {root: usual}
     if (home := os.environ.get("HOME")) and _prefix_of(os.path.realpath(home), rules) != _NEVER:
@@ -57,10 +57,9 @@ def scope(root: str, named: Sequence[str], own: Sequence[str], *, follows_all: b
     return b"".join(os.fsencode(f"{rules[path]}{path}\0") for path in sorted(rules, key=len, reverse=True)) + b"\0"
 
 
-def with_files(rules: bytes, appended: Sequence[str], updated: Sequence[str]) -> bytes:
-    """Return encoded `rules` that also track the `appended` files, and copy the old content of the `updated` ones."""
-    more = [*(_NAMED + path for path in updated), *(_OF_RANKS + path for path in appended)]
-    return b"".join(os.fsencode(f"{rule}\0") for rule in more) + rules
+def with_files(rules: bytes, paths: Sequence[str]) -> bytes:
+    """Return encoded `rules` that also track some files, wherever they are."""
+    return b"".join(os.fsencode(f"{_TRACKED}{path}\0") for path in paths) + rules
 
 
 def _prefix_of(path: str, rules: Mapping[str, str]) -> str:

@@ -8,18 +8,15 @@ thus pay for importing this module too, so it does not import `journal.py` or th
 from __future__ import annotations
 
 import os
-import sys
 import time
-import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
 from taskgraph.config import from_environment
-from taskgraph.core.system.file_use import is_for_update
 from taskgraph.core.system.invocation import working_directory
 from taskgraph.core.system.mpi_finalize import is_job_running
-from taskgraph.core.system.origin import is_of_program, own_work
+from taskgraph.core.system.origin import own_work
 from taskgraph.errors import UsageError
 from taskgraph.loops.outputs import run_twice
 from taskgraph.loops.outputs.logs import ChangeLogs
@@ -45,12 +42,8 @@ class ProgramStart:
         If set, it is called with each path that Python opens for writing or renames a file to.
     on_append
         If set, it is called with each path that Python opens to append, before that is recorded.
-    on_update
-        Likewise, for each path that the program itself opens with ``"r+"``.
     appended
         The files in temporary directories that are tracked all the same, because steps append to them.
-    updated
-        The files whose old content is copied although they are older than the job, because steps update them.
     recorder
         The recording library, or None if no changes are recorded.
     why_not
@@ -63,12 +56,10 @@ class ProgramStart:
         self.temporaries = Temporaries(self.follows)
         self.on_write: Callable[[str], None] | None = None
         self.on_append: Callable[[str], None] | None = None
-        self.on_update: Callable[[str], None] | None = None
         self.places = JournalPlaces(self.root, os.environ)
         self.recorder: FileRecorder | None = None
         self.why_not = ""
         self.appended: list[str] = []
-        self.updated: list[str] = []
         self._named: list[str] = []
         self._rules = b""
         self._is_deferred = self._has_job = False
@@ -142,8 +133,6 @@ class ProgramStart:
                 self.end()
             if self.on_append and event == "open" and arguments[2] & os.O_APPEND and type(arguments[0]) is not int:
                 self.on_append(os.fsdecode(arguments[0]))
-            if self.on_update and event == "open" and _is_update_by_program(*arguments):
-                self.on_update(os.fsdecode(arguments[0]))
             self.recorder.hear(event, arguments)
             if self.recorder.settings.phase:
                 self.temporaries.hear(event, arguments, is_setup=self.written.is_listening)
@@ -165,21 +154,11 @@ class ProgramStart:
             self.recorder.follow(self._rules)
 
     def follow_appended(self, paths: Iterable[str]) -> None:
-        """Add to `appended`."""
-        self.appended += [path for path in paths if not self.follows(path)]
-        self._follow_files()
-
-    def follow_updated(self, path: str) -> None:
-        """Add to `updated`."""
-        if path not in self.updated:
-            self.updated.append(path)
-            self._follow_files()
-
-    def _follow_files(self) -> None:
-        """Give the rules to the library. The oldest files make room, and come back when they are opened again."""
+        """Add to `appended`. The oldest files make room, and come back when they are opened again."""
         assert self.recorder is not None
-        while len(rules := with_files(self._rules, self.appended, self.updated)) > len(self.recorder.settings.scope):
-            del max(self.appended, self.updated, key=len)[0]
+        self.appended += [path for path in paths if not self.follows(path)]
+        while len(rules := with_files(self._rules, self.appended)) > len(self.recorder.settings.scope):
+            del self.appended[0]
         self.recorder.follow(rules)
 
     def follows(self, path: str) -> bool:
@@ -202,14 +181,3 @@ class ProgramStart:
             with self.unrecorded(), suppress(OSError):
                 if not (self.places.has_journals or ChangeLogs(self.places.start).spans()):
                     self.places.end_start()
-
-
-def _is_update_by_program(path: object, mode: str | None, flags: int) -> bool:
-    """Return whether the arguments of an audit event "open" are those of an ``"r+"`` in the program's own code.
-
-    Libraries also open in this mode what they only read, as `numpy.memmap` does by default.
-    """
-    if mode is None or type(path) is int or not is_for_update(flags):
-        return False
-    modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(sys._getframe()))
-    return is_of_program(next((one for one in modules if not one.startswith(("taskgraph.", "pathlib"))), None))

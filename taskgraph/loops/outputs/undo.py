@@ -94,6 +94,8 @@ class Undoer(NamedTuple):
                 self._put(copy, path, needs_stash=needs_stash)
             case "renamed" | "moved" if os.path.lexists(path):
                 self._merge(path, self.root / step.other, step)
+                if step.kind == "moved" and step.phase != START and os.path.lexists(path):
+                    raise StepRefused(reasons.NAME_TAKEN)
             case "mkdir":
                 with suppress(OSError):  # the directory still contains a file that is not rolled back
                     path.rmdir()

@@ -125,10 +125,10 @@ class WrittenFiles:
         """Return the files that the loops have changed."""
         return [path for path, first in self._first.items() if _status(path) != first]
 
-    def open_in(self, start: str) -> dict[str, int]:
-        """Return the files that are open for writing in a mode that begins with `start`, with their descriptors."""
+    def appending(self) -> dict[str, int]:
+        """Return the files that the program has open to append, with their descriptors."""
         streams = ((one, path) for one, path in self._streams.items() if not one.closed)
-        return {path: one.fileno() for one, path in streams if str(getattr(one, "mode", "")).startswith(start)}
+        return {path: one.fileno() for one, path in streams if str(getattr(one, "mode", "")).startswith("a")}
 
     def _warn_of_size(self, path: str) -> None:
         if path not in self._too_large:

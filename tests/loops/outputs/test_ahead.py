@@ -1,6 +1,7 @@
 """Under `tg.steps`, no file ends with the work of a step twice: it is rolled back, or else the job fails."""
 
 import sqlite3
+import time
 from contextlib import closing
 
 import numpy as np
@@ -70,6 +71,28 @@ def test_an_older_file_that_steps_read_and_overwrite_is_rolled_back(tmp_path, la
     assert "may differ" not in done.stderr, done
 
 
+BY_OTHER_CODE = {
+    "a child rewrites it": "os.system(f'echo $(($(cat total) + {step})) > total')",
+    "a child replaces it": "os.system(f'echo $(($(cat total) + {step})) > new && mv new total')",
+    "a child writes in place": "os.system(f'echo $(($(cat total) + {step})) 1<> total')",
+    "a descriptor": "fd = os.open('total', os.O_RDWR); os.pwrite(fd, b'%d' % (int(os.read(fd, 9)) + step), 0)",
+}
+
+
+@pytest.mark.soak_except(0, 3)
+@pytest.mark.parametrize("how", BY_OTHER_CODE)
+def test_so_is_the_restart_file_of_a_solver_that_each_step_calls(tmp_path, how):
+    (tmp_path / "total").write_text("90")
+    done = resumed(failed_in_step_5(tmp_path, f"        {BY_OTHER_CODE[how]}", **PRELOADED), **PRELOADED)
+    assert int((tmp_path / "total").read_text()) == 90 + sum(range(8)) and "may differ" not in done.stderr, done
+
+
+def test_a_step_does_not_skip_its_work_for_a_file_that_a_child_of_an_undone_step_has_begun(tmp_path):
+    body = "        os.path.exists(f'out{step}') or os.system(f'echo {step != 5 or os.path.exists(BUG)} > out{step}')"
+    resumed(failed_in_step_5(tmp_path, body, "    BUG = 'once.bug'", **PRELOADED), **PRELOADED)
+    assert [(tmp_path / f"out{step}").read_text() for step in range(8)] == ["True\n"] * 8
+
+
 @pytest.mark.soak
 def test_an_updated_file_keeps_what_somebody_else_has_written_since(tmp_path):
     (tmp_path / "total").write_text("90")
@@ -114,18 +137,21 @@ def test_rows_that_the_repeat_replaces_raise_no_alarm(tmp_path, launch):
 @pytest.mark.parametrize(("change", "status"), [("[step] = step", 0), ("[step] += step", 1)])
 def test_an_older_mapped_array_may_be_written_again_but_not_added_to(tmp_path, change, status):
     np.save(tmp_path / "sums.npy", np.zeros(8))
+    time.sleep(0.1)  # the clock of files ticks in milliseconds, and this one must be older than the job
     script = failed_in_step_5(tmp_path, f"        np.load('sums.npy', mmap_mode='r+'){change}", **PRELOADED)
     done = run(script, checkpoint="saved", **PRELOADED)
     assert (done.status, np.load(tmp_path / "sums.npy")[5]) == (status, 5), done
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("size", "status"), [("step + 1", 0), ("len(file['rows']) + 1", 1)])
-def test_an_older_data_set_may_take_its_size_from_the_step_but_not_from_itself(tmp_path, size, status):
+@launches
+@pytest.mark.parametrize("size", ["step + 1", "len(file['rows']) + 1"])
+def test_an_older_data_set_may_take_its_size_from_itself_only_if_it_is_rolled_back(tmp_path, launch, size):
     h5py = pytest.importorskip("h5py")
     with h5py.File(tmp_path / "rows.h5", "w") as file:
         file.create_dataset("rows", (0,), float, maxshape=(None,))
     body = f"        with h5py.File('rows.h5', 'a') as file: file['rows'].resize(({size},)); file['rows'][-1] = step"
-    done = run(failed_in_step_5(tmp_path, body, "    import h5py", **PRELOADED), checkpoint="saved", **PRELOADED)
+    done = run(failed_in_step_5(tmp_path, body, "    import h5py", **launch), checkpoint="saved", **launch)
+    is_refused = launch is PLAIN and "len" in size
     with h5py.File(tmp_path / "rows.h5") as file:
-        assert (done.status, list(file["rows"])) == (status, [*range(6 if status else 8)]), done
+        assert (done.status, list(file["rows"])) == (is_refused, [*range(6 if is_refused else 8)]), done

@@ -377,8 +377,9 @@ def test_a_frame_of_an_earlier_step_that_is_missing_or_shorter_is_named(tmp_path
 @pytest.mark.soak
 def test_a_warning_that_goes_to_the_log_of_the_program_does_not_damage_it(tmp_path):
     (tmp_path / "older").write_text("old\n")
+    time.sleep(0.1)  # the clock of files ticks in milliseconds, and this one must be older than the job
     before = "    import logging\n    logging.basicConfig(filename='log', filemode='w', format='%(message)s')"
-    body = "        logging.warning(step)\n        os.write(fd := os.open('older', os.O_RDWR), b'new'), os.close(fd)"
+    body = "        logging.warning(step)\n        np.memmap('older')[0] = step"
     script = failed_in_step_5(tmp_path, body, before, **PRELOADED)
     resumed(script, **PRELOADED)
     *first, warning = (logged := (tmp_path / "log").read_text().splitlines())[:6]
@@ -435,13 +436,13 @@ def test_the_program_keeps_its_locks(tmp_path, options):
     assert done.stdout == "BlockingIOError:\n", done
 
 
-def test_nothing_is_copied_of_a_file_from_before_the_job_that_is_mapped_or_large(tmp_path):
-    for name, size in ("mapped", 1 << 20), ("patched", 17 << 20):
-        (tmp_path / name).write_bytes(bytes(size))
+def test_nothing_is_copied_of_a_file_from_before_the_job_that_is_only_mapped_or_open(tmp_path):
+    for name in ("mapped", "patched"):
+        (tmp_path / name).write_bytes(bytes(1 << 20))
     source = """
         data, patched = np.memmap("mapped"), open("patched", "r+b", buffering=0)
         for step in tg.steps(5, scratch=["data"]):
-            patched.seek(5000 + 9000 * step), patched.write(data[:9000].tobytes())
+            patched.seek(5000 + 9000 * step), patched.read(9000), data[:9000].sum()
     """
     time.sleep(0.05)  # the clock of files ticks in milliseconds
     assert run(write(tmp_path, source), checkpoint="saved", **PRELOADED).status == 0

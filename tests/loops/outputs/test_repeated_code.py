@@ -198,8 +198,8 @@ def test_a_script_that_exits_because_its_directory_exists_is_told_so_at_the_firs
 
 
 @pytest.mark.soak
-def test_what_a_child_has_made_in_an_undone_step_is_named_although_its_directory_was_renamed(tmp_path):
+def test_what_a_child_has_made_in_an_undone_step_is_undone_although_its_directory_was_renamed(tmp_path):
     before = "    os.path.exists('frames') and os.rename('frames', 'old')\n    os.mkdir('frames')"
     done = resumed(failed_in_step_5(tmp_path, BY_CHILD, before, **PRELOADED), **PRELOADED)
     assert tree(tmp_path / "frames") == ALL_FRAMES
-    assert is_named(done, "frames/5", reasons.CHILD)
+    assert "may differ" not in done.stderr, done
