@@ -120,6 +120,7 @@ class TaskObjects:
         for node in [node for node in self.forced if is_replaced(node) or node.records]:
             if self.is_own(node) and (node.holders or node.records):
                 self.mark(node)
+        watch.update_guard()
         of_driver = (node for node in self.forced if id(node.value) in self.driver.paths)
         self.of_driver = [(node.value, node.kind, node.kind.content(node.value)) for node in of_driver if node.kind]
 
