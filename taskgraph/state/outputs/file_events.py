@@ -57,6 +57,8 @@ def watch() -> None:
 
 
 def _dispatch(event: str, arguments: tuple[Any, ...]) -> None:
+    if event == "open" and type(arguments[0]) is str and arguments[0].endswith(".pyc"):
+        return  # each import would pay for all listeners, and thousands of them would fill their lists
     if (caller := sys._getframe().f_back) and str(caller.f_globals.get("__name__")).startswith(_WITH_ONLY_OWN_FILES):
         return  # examining our own files would slow a recovery down
     if event == "open" and arguments[2] & os.O_APPEND and PROGRAM.watch and PROGRAM.watch.appends_again(*arguments):
