@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 import pytest
-from hypothesis import example, given
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 import taskgraph as tg
@@ -99,7 +99,8 @@ def outline(value, seen):
         return type(value), value
     if not isinstance(value, tuple) and id(value) in seen:
         return seen[id(value)]
-    seen[id(value)] = len(seen) if not isinstance(value, tuple) else None
+    if not isinstance(value, tuple):
+        seen[id(value)] = len(seen)
     if isinstance(value, np.ndarray):
         return value.dtype, value.shape, value.tobytes("A"), value.flags.owndata
     if isinstance(value, dict):
@@ -123,6 +124,46 @@ def test_records_come_back_with_their_types_bits_and_second_names(first, later, 
     assert all(
         old is new for old, new in zip(before, heir["rows"], strict=False) if isinstance(old, dict | list | Particle)
     )
+
+
+NUMBERS = st.floats() | st.integers() | st.sampled_from([-(2**63), 2**63, True, -0.0])
+ALIKE = NUMBERS | st.tuples(NUMBERS, NUMBERS) | st.dictionaries(st.sampled_from(["a", "ü"]), NUMBERS)
+STRETCHES = st.lists(st.tuples(ALIKE, st.sampled_from([1, 31, 32, 70, 600])), min_size=1, max_size=4)
+
+
+@given(STRETCHES, st.lists(st.integers(0, 700), max_size=2))
+@example([({"a": 1, "ü": 0.5}, 600), ({"ü": 0.5, "a": 1}, 32), ((1, 2.0), 70), (0.5, 70)], [100])
+def test_items_that_are_alike_come_back_with_their_types_bits_and_second_names(runs, chosen):
+    state, heir = {"rows": []}, {"rows": []}
+    saver, restorer = protected(state=state), protected(state=heir)
+    state["rows"] += made(runs)
+    state["new"] = made(runs)
+    state["best"] = [rows[at % len(rows)] for at in chosen for rows in (state["rows"], state["new"])]
+    restorer.restore(saver.take(is_readable=True).frozen(), needs_all=True)
+    assert outline(heir, {}) == outline(state, {})
+
+
+def test_such_items_are_stored_as_their_numbers_alone():
+    state = {"rows": []}
+    saver = protected(state=state)
+    state["rows"] += [{"step": at, "loss": at / 7} for at in range(5000)]
+    taken = saver.take(is_readable=True)
+    assert len(taken.pickled) + len(taken.table) < 1000
+    assert bytes(taken.large[0]) == b"".join(struct.pack("<qd", at, at / 7) for at in range(5000))
+
+
+@settings(max_examples=15)
+@given(STRETCHES)
+@example([({"a": 1, "ü": 0.5}, 600), (None, 1), ((1, 2.0), 70), (0.5, 70)])
+def test_other_programs_read_such_items(tmp_path_factory, runs):
+    class Keeper(tg.Task):
+        def set_epoch(self, ctx, epoch):
+            self.rows = [None, *made(runs)]
+
+    job = tg.Job("rows", 1, epochs=1, checkpoint=(place := tmp_path_factory.mktemp("saved")))
+    job.set_task_builder(lambda task_id: Keeper())
+    assert job.start() == 0
+    assert repr(tg.load_checkpoint(place)[0]["rows"]) == repr([None, *made(runs)])
 
 
 def test_a_row_that_two_lists_have_stays_one_row():

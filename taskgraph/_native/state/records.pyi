@@ -28,5 +28,5 @@ class RecordSums:
     def checksum(self, container: object, seen: dict[int, object]) -> tuple[int, list[tuple[str, object]]]: ...
 
 def private_runs(
-    items: list[Any], references: int, numbers: Container[type], shortest: int
+    items: list[Any], first: int, stop: int, references: int, numbers: Container[type], shortest: int
 ) -> list[tuple[int, int, list[str], bool]]: ...

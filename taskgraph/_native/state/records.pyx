@@ -259,7 +259,7 @@ cdef bint is_private(PyObject* address, Py_ssize_t references, numbers, Texts te
     return True
 
 
-def private_runs(list items, Py_ssize_t references, numbers, Py_ssize_t shortest):
+def private_runs(list items, Py_ssize_t first, Py_ssize_t stop, Py_ssize_t references, numbers, Py_ssize_t shortest):
     """Return each run of items that can be pickled apart from all other objects: its start, its end, and its texts.
 
     A fourth item says whether it may have any of the `numbers`.
@@ -270,6 +270,8 @@ def private_runs(list items, Py_ssize_t references, numbers, Py_ssize_t shortest
 
     Parameters
     ----------
+    first, stop
+        The range of the list to search.
     references
         How many references an item has that only the list leads to.
     numbers
@@ -277,12 +279,12 @@ def private_runs(list items, Py_ssize_t references, numbers, Py_ssize_t shortest
     shortest
         Shorter runs are left out.
     """
-    cdef Py_ssize_t at, start = 0
+    cdef Py_ssize_t at, start = first
     cdef list runs = []
     cdef Texts texts = Texts()
     texts.clear()
-    for at in range(len(items) + 1):
-        if at == len(items) or not is_private(PyList_GET_ITEM(items, at), references, numbers, texts, 0):
+    for at in range(first, stop + 1):
+        if at >= min(stop, len(items)) or not is_private(PyList_GET_ITEM(items, at), references, numbers, texts, 0):
             if at - start >= shortest:
                 runs.append((start, at, list(texts.by_id.values()), texts.has_numbers))
             start = at + 1

@@ -23,6 +23,8 @@ from json.encoder import encode_basestring_ascii
 
 import numpy as np
 
+from taskgraph._native.state.rows import stretches
+
 cdef extern from "Python.h":
     const char* PyUnicode_AsUTF8AndSize(object, Py_ssize_t*) except NULL
     bint PyUnicode_IS_ASCII(object)
@@ -159,6 +161,10 @@ cdef class Place:
     cdef Form form              # OTHER: `node` describes the value
     cdef object node
     cdef list parts             # plain values, places and written rows; in a dict or an object, each follows its key
+
+
+class _Rows(dict):
+    """The node of a stretch, without the number of its part."""
 
 
 cdef class TableWriter:
@@ -320,12 +326,13 @@ cdef class TableWriter:
         cdef Py_ssize_t at = 0
         if form == LIST or form == TUPLE:
             is_long = len(items) >= self.long_list
-            for item in items:
-                if not (is_long and self.add_row(item)):
-                    self.take_rows(parts)
-                    parts.append(self.part(item, None, at))
-                at += 1
-            self.take_rows(parts)
+            items = items if type(items) is list else list(items)
+            has_rows = form == LIST and is_long and place.depth + 1 < DEPTH
+            for start, stop, keys, codes, data in stretches(items, 0, self.scratch) if has_rows else ():
+                self.add_items(parts, items, at, start, is_long)
+                parts.append(_Rows(rows=stop - start, offset=self.add_small(data), keys=keys, codes=codes))
+                at = stop
+            self.add_items(parts, items, at, len(items), is_long)
         else:
             for key, item in items.items() if type(items) is dict else items:
                 if form == DICT and type(key) is not str:
@@ -335,6 +342,14 @@ cdef class TableWriter:
                 at += 1
         place.form, place.parts = form, parts
         return 0
+
+    cdef int add_items(self, list parts, list items, Py_ssize_t start, Py_ssize_t stop, bint is_long) except -1:
+        cdef Py_ssize_t at
+        for at in range(start, stop):
+            if not (is_long and self.add_row(items[at])):
+                self.take_rows(parts)
+                parts.append(self.part(items[at], None, at))
+        return self.take_rows(parts)
 
     cdef str path_of(self, Place place):
         if place.parent is None:
@@ -355,6 +370,8 @@ cdef class TableWriter:
             return self.text.add_quoted(part)
         if cls is Place:
             return self.write_place(part)
+        if cls is _Rows:
+            return self.text.add_text(encode(part | {"array": self.small_part}))
         if cls is bool or part is None:
             return self.text.add(b"null" if part is None else b"true" if part else b"false")
         if cls is int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import json
 import math
+import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -23,6 +24,7 @@ from taskgraph.core.checkpoints.values import (
     is_cut_off,
     leaves,
     numbers_in,
+    unpacked_rows,
 )
 from taskgraph.core.protocol.checkpoints import Manifest, few
 from taskgraph.core.protocol.paths import listed
@@ -62,11 +64,24 @@ def _table(reader: Reader, first: int, numbers: Sequence[int]) -> dict[str, Node
     A negative number stands for one of the first parts of the file: -1 for the first.
     """
 
+    def part_of(node: Node) -> int:
+        number: int = numbers[node["array"]]
+        return first + number if number >= 0 else -1 - number
+
+    def items_of(node: Node) -> list[Node]:
+        if form_of(node) != "rows":
+            return [node]
+        stop = node["offset"] + 8 * len(node["codes"]) * node["rows"]
+        rows = unpacked_rows(node["keys"], node["codes"], reader.read(part_of(node), node["offset"], stop))
+        if node["keys"] is None:
+            return rows
+        return [{"dict": list(row.items())} if node["keys"] else {"tuple": row} for row in rows]
+
     def with_part(node: dict[str, Any]) -> dict[str, Any]:
-        is_array = type(node.get("array")) is int and type(node.get("strides")) is list  # no variable's node is a list
-        if not is_array:
-            return node
-        return node | {"part": first + number if (number := numbers[node["array"]]) >= 0 else -1 - number}
+        if type(node.get("list")) is list:  # no variable's node is a list
+            return node | {"list": [item for one in node["list"] for item in items_of(one)]}
+        is_array = type(node.get("array")) is int and type(node.get("strides")) is list
+        return node | {"part": part_of(node)} if is_array else node
 
     return dict(json.loads(reader.read(first + numbers[-1]), object_hook=with_part))
 
@@ -117,7 +132,7 @@ class Values(Mapping[str, Any]):
                 self._table = _table_of_graph(reader)
             elif summary is not None and summary.table is not None:
                 self._table = _table(reader, reader.head.parts.index(LOOP), (*summary.parts, summary.table))
-        except (LookupError, TypeError, ValueError, RecursionError) as error:
+        except (LookupError, TypeError, ValueError, RecursionError, struct.error) as error:
             raise CheckpointDamaged(f"its table cannot be read: {error!r}") from error
 
     def __repr__(self) -> str:

@@ -15,6 +15,8 @@ node for each variable:
 ``{"array": 3, ..., "subclass": "a ..."}``  the numbers of a subclass of `numpy.ndarray`, and what they lack
 ``{"array": 3, ..., "whole": {...}}``       a shard of an array with this ``"shape"``: its ``"indices"`` in each
                                             dimension, and the ``"tasks"`` that have the others, under ``"path"``
+``{"rows": 50, "array": 3, ...}``           only within a list, in place of so many items, whose numbers lie at
+                                            ``"offset"`` in that part. `unpacked_rows` takes ``"keys"``, ``"codes"``
 ``{"same": "model.w"}``                     the object that has this path
 ``{"absent": "why", "type": "KDTree"}``     a value that only the program can read, or that is not stored
 =========================================== ===========================================================================
@@ -23,6 +25,7 @@ node for each variable:
 from __future__ import annotations
 
 import math
+import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
@@ -69,6 +72,17 @@ def leaves(path: str, node: Node) -> Iterator[tuple[str, Node]]:
         return
     for label, one in inner:
         yield from leaves(path + label, one)
+
+
+def unpacked_rows(keys: Sequence[str] | None, codes: str, data: Any) -> list[Any]:
+    """Return the items of a stretch (`taskgraph._native.state.rows`), which `struct` reads from `data` by `codes`.
+
+    They are dictionaries if there are `keys`, tuples if these are empty, and bare numbers for None.
+    """
+    rows = struct.iter_unpack(f"<{codes}", data)
+    if keys is None:
+        return [number for (number,) in rows]
+    return [dict(zip(keys, row, strict=True)) for row in rows] if keys else list(rows)
 
 
 def is_cut_off(node: Node) -> bool:

@@ -21,6 +21,8 @@ import numpy as np
 
 from taskgraph._native.state.objects import PerType
 from taskgraph._native.state.records import Form, private_runs
+from taskgraph._native.state.rows import stretches
+from taskgraph.core.checkpoints.values import unpacked_rows
 from taskgraph.core.system.origin import is_made_by_function
 from taskgraph.state.objects.files import is_file
 from taskgraph.state.objects.kinds import OBJECT, TUPLE, kind_of_type
@@ -35,10 +37,11 @@ AS_NUMBER: dict[type, type] = {
 }
 """The NumPy scalar types that a Python number represents exactly, each with that Python type."""
 
-_SHORTEST_RUN = 8
+_SHORTEST_RUN, _BEGINNING = 8, 64
 
-Piece = list[Any] | tuple[bytes, Sequence[str]] | bytes
-"""A section of a list: either the items themselves, or the pickle of a run and the strings that it refers to.
+Piece = list[Any] | tuple[bytes, Sequence[str]] | tuple[Sequence[str] | None, str, bytes] | bytes
+"""A section of a list: the items themselves, the pickle of a run and the strings that it refers to, or the arguments of
+`unpacked_rows` for a stretch of items that are alike.
 
 In older checkpoints, a run is a bare pickle, which refers to no external strings.
 """
@@ -76,8 +79,13 @@ def reduce_number(value: Any) -> Any:
     return (cls, (AS_NUMBER[cls](value),)) if value == value else value.__reduce__()
 
 
+def begins_alike(items: list[Any]) -> bool:
+    """Return whether a list begins with a stretch of items that are alike, which `in_pieces` packs."""
+    return bool(stretches(items[:_BEGINNING]))
+
+
 def in_pieces(items: list[Any], *, is_copy: bool) -> list[Piece]:
-    """Split a list into pickled runs, and plain lists of the items between them.
+    """Split a list into packed stretches, pickled runs, and plain lists of the items between them.
 
     Parameters
     ----------
@@ -87,11 +95,20 @@ def in_pieces(items: list[Any], *, is_copy: bool) -> list[Piece]:
     Returns
     -------
     list
-        The pieces, which `joined` reassembles. The list is empty if there are no runs.
+        The pieces, which `joined` reassembles. The list is empty if there are only plain items.
     """
     pieces: list[Piece] = []
-    end = 0
-    for start, stop, texts, has_scalars in private_runs(items, 1 + is_copy, AS_NUMBER, _SHORTEST_RUN):
+    end, references = 0, 1 + is_copy
+    for start, stop, keys, codes, data in stretches(items, references):
+        pieces += *_in_runs(items, end, start, references), (keys and collections.deque(keys), codes, data)
+        end = stop
+    pieces += _in_runs(items, end, len(items), references)
+    return pieces if len(pieces) > 1 else []
+
+
+def _in_runs(items: list[Any], end: int, last: int, references: int) -> list[Piece]:
+    pieces: list[Piece] = []
+    for start, stop, texts, has_scalars in private_runs(items, end, last, references, AS_NUMBER, _SHORTEST_RUN):
         # Other objects may refer to the same strings. Putting these into the memo makes this pickler write only
         # references to them. The strings themselves go into the caller's pickle, which preserves their identity. They
         # are passed in a deque, because the caller would pickle a list of strings separately again.
@@ -103,16 +120,20 @@ def in_pieces(items: list[Any], *, is_copy: bool) -> list[Piece]:
         pickler.dump(items[start:stop])
         pieces += items[end:start], (stream.getvalue(), collections.deque(texts))
         end = stop
-    return [*pieces, items[end:]] if pieces else []
+    return [*pieces, items[end:last]]
 
 
 def joined(pieces: list[Piece]) -> list[Any]:
     """Return the items that `in_pieces` was given."""
-    return [item for piece in pieces for item in (piece if isinstance(piece, list) else _load_run(piece))]
+    return [item for piece in pieces for item in _items_of(piece)]
 
 
-def _load_run(piece: tuple[bytes, Sequence[str]] | bytes) -> Any:
-    """Unpickle a run, prefixed with opcodes that put its shared strings into the unpickler's memo."""
+def _items_of(piece: Piece) -> Any:
+    """Return the items of a piece. A run is prefixed with opcodes that put its shared strings into the memo."""
+    if isinstance(piece, list):
+        return piece
+    if isinstance(piece, tuple) and len(piece) == 3:
+        return unpacked_rows(*piece)
     pickled, texts = (piece, ()) if isinstance(piece, bytes) else piece
     remember = pickle.NONE + pickle.BINPERSID + pickle.MEMOIZE + pickle.POP
     return _RunUnpickler(remember * len(texts) + pickled, texts).load()

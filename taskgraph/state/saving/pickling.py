@@ -51,7 +51,7 @@ from taskgraph.state.objects.generators import reduce_generator
 from taskgraph.state.objects.iterators import reduce_wrapper
 from taskgraph.state.objects.kinds import SCRATCH, can_be_pickled, reduced
 from taskgraph.state.objects.packed import ArrayContent, Large, Packed, from_parts, is_large
-from taskgraph.state.objects.records import AS_NUMBER, in_pieces, joined, reduce_number
+from taskgraph.state.objects.records import AS_NUMBER, begins_alike, in_pieces, joined, reduce_number
 from taskgraph.state.objects.reopened import reduce_output
 from taskgraph.state.objects.views import (
     array_of,
@@ -270,9 +270,11 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             return ("nan", id(value))
         if type(value) is set or type(value) is frozenset:
             return self._set(value)
-        if self.large is not None and type(value) in _CONTAINERS and checksum_of_atoms(value):
+        is_long = type(value) is list and self.copies is not None and len(value) >= MANY
+        may_be_plain = self.large is not None and type(value) in _CONTAINERS and not (is_long and begins_alike(value))
+        if may_be_plain and checksum_of_atoms(value):
             return self._plain(value)
-        if type(value) is list and self.copies is not None and len(value) >= MANY:
+        if is_long:
             return self._records(value)
         if type(value) in _LIST_ITERATORS:
             return self._iterator(value)
