@@ -107,6 +107,13 @@ def test_a_study_of_a_release_keeps_its_finished_jobs_once_it_has_adopted_a_code
         assert "starts from the beginning" not in done.stderr and all(path.exists() for path in finished)
 
 
+def test_other_programs_read_the_packed_rows_of_a_release(tmp_path):
+    samples.unpack("6af5753-3.14", "graph_stretches", tmp_path)
+    loaded = tg.load_checkpoint(tmp_path / "checkpoints")
+    rows = [{"epoch": epoch, "loss": at / 2} for epoch in range(loaded.epoch) for at in range(100)]
+    assert loaded.epoch and repr(loaded[0]["rows"]) == repr(["first", *rows])
+
+
 def test_checkpoints_of_this_version_follow_those_of_format_1_and_replace_them(tmp_path):
     samples.unpack("fb009ce", "graph", tmp_path)
     old = set(tmp_path.glob("checkpoints/graph/*"))
