@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from taskgraph.core.protocol.relaunch import EndedAttempt, HostFailure
+from taskgraph.core.protocol.host_failure import HostFailure
+from taskgraph.core.protocol.relaunch import EndedAttempt
 from taskgraph.ids import Host
 
 RUNS = 3

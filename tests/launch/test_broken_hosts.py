@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from taskgraph.core.protocol.relaunch import EndedAttempt, HostFailure, Relaunch, after
+from taskgraph.core.protocol.host_failure import HostFailure
+from taskgraph.core.protocol.relaunch import EndedAttempt, Relaunch, after
 from taskgraph.launch.broken_hosts import broken_hosts, first_failure, has_progressed
 
 OF_DEVICE, OTHER = HostFailure("a", "ECC", True, 2.0), HostFailure("b", "no such file", False, 1.0)

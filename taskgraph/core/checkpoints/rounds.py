@@ -52,12 +52,12 @@ from taskgraph.core.protocol import etcd_keys
 from taskgraph.core.protocol.checkpoints import Name, next_boundary
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.ending import Ending
-from taskgraph.core.protocol.etcd_keys import CheckpointFailed, CheckpointWanted, SaveRequested, StopRequested
+from taskgraph.core.protocol.etcd_keys import CheckpointFailed, CheckpointWanted, SaveRequested
 from taskgraph.core.protocol.history import History
 from taskgraph.core.protocol.inventory import NO_END, CommitPoint
 from taskgraph.core.protocol.on_disk import longest_interval_s
 from taskgraph.core.protocol.snapshot_plan import Vote
-from taskgraph.core.protocol.stopping import Amend, Locate, Stop, Stopped, as_it_is, cause_of, epoch_at
+from taskgraph.core.protocol.stopping import Amend, Locate, Stop, Stopped, StopRequested, as_it_is, cause_of, epoch_at
 from taskgraph.errors import CheckpointError, CoordinatorError
 from taskgraph.ids import Epoch, Generation
 

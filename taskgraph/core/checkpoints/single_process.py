@@ -37,10 +37,10 @@ from taskgraph.core.protocol import messages as do
 from taskgraph.core.protocol import stopping
 from taskgraph.core.protocol.checkpoints import Name
 from taskgraph.core.protocol.ending import Ending, JobEnded
-from taskgraph.core.protocol.etcd_keys import StopRequested
 from taskgraph.core.protocol.inventory import NO_END, SnapshotId
 from taskgraph.core.protocol.on_disk import longest_interval_s
 from taskgraph.core.protocol.pacing import PREFERRED_S, Pace
+from taskgraph.core.protocol.stopping import StopRequested
 from taskgraph.core.replicas import Replicas
 from taskgraph.core.snapshots.records import HEAD, STORED_TASKS
 from taskgraph.core.snapshots.replica import Replica

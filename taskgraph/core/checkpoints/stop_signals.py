@@ -20,8 +20,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from types import FrameType
 
-from taskgraph.core.protocol.etcd_keys import StopRequested
-from taskgraph.core.protocol.stopping import WARNINGS, after_signal, for_next_job
+from taskgraph.core.protocol.stopping import WARNINGS, StopRequested, after_signal, for_next_job
 from taskgraph.core.system import invocation
 from taskgraph.core.system.child_process import is_unharmed_by
 from taskgraph.core.system.child_usage import CHILD_USAGE

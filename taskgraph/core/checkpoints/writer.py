@@ -38,7 +38,7 @@ from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.history import History
 from taskgraph.core.protocol.pacing import PREFERRED_S
-from taskgraph.core.protocol.stopping import Amend, after_signal, in_turn, saved_before_error
+from taskgraph.core.protocol.stopping import Amend, StopRequested, after_signal, in_turn, saved_before_error
 from taskgraph.core.snapshots.commit_record import CommitRecords
 from taskgraph.core.snapshots.records import EpochRecords
 from taskgraph.core.snapshots.slots import SlotDir
@@ -111,14 +111,14 @@ class CheckpointThread:
         self._wanted: etcd_keys.CheckpointWanted | None = None
         self._written: etcd_keys.CheckpointWanted | None = None
         self._whole: Name | None = None
-        self._reports: deque[etcd_keys.CheckpointFailed | etcd_keys.StopRequested | etcd_keys.SaveRequested] = deque()
+        self._reports: deque[etcd_keys.CheckpointFailed | StopRequested | etcd_keys.SaveRequested] = deque()
         self._complete = rounds.catalog.newest
         self._failed: etcd_keys.CheckpointFailed | None = None
         self._writing_s = 0.0
         self._discard_epoch: Callable[[], None] = lambda: None
         self._signals = StopSignals(self._request_stop)
-        self._stop_request: etcd_keys.StopRequested | None = None
-        self._last_stop: etcd_keys.StopRequested | None = None
+        self._stop_request: StopRequested | None = None
+        self._last_stop: StopRequested | None = None
         self._stops_requested = 0
         self._callbacks = CallbackProgress()
         self._recording: EpochRecords | None = None
@@ -220,7 +220,7 @@ class CheckpointThread:
 
     def stop(self, why: str) -> None:
         """See `Requests`."""
-        self._stop_request = etcd_keys.StopRequested(self._rank, why, wait_s=0.0)
+        self._stop_request = StopRequested(self._rank, why, wait_s=0.0)
         self._news.set()
 
     def save_before_error(self, is_current: Callable[[], bool]) -> str | None:
@@ -322,7 +322,7 @@ class CheckpointThread:
                     self._save_generation = event.generation
                     self._adopt_to_save()
                 self._reports.append(event)
-            case etcd_keys.StopRequested():
+            case StopRequested():
                 self._last_stop = event
                 DEFAULT_FOLDER.note_stop()
                 if self._recording is not None:
@@ -524,7 +524,7 @@ class CheckpointThread:
         self._stop_request = self._last_stop = request
         self._news.set()
 
-    def _send_stop_request(self, asked: etcd_keys.StopRequested) -> float:
+    def _send_stop_request(self, asked: StopRequested) -> float:
         write = etcd_keys.request_stop(asked)
         try:
             self._coordinator.write(write.entries, absent=write.absent)

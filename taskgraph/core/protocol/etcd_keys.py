@@ -8,7 +8,6 @@ coordinator, adds the condition that the key ``run`` still names this attempt (`
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum
@@ -20,6 +19,7 @@ from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.inventory import NO_END, HostInventory
 from taskgraph.core.protocol.memory import Footprint
 from taskgraph.core.protocol.reasons import Reason, decode_reason, encode_reason
+from taskgraph.core.protocol.stopping import StopRequested
 from taskgraph.core.protocol.tombstone import Evidence, Tombstone
 from taskgraph.ids import Epoch, Generation, Host, Rank
 
@@ -93,28 +93,6 @@ class CheckpointWanted:
     generation: Generation
     at_once: bool = False
     base: Name | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class StopRequested:
-    """A rank was asked to stop the job early, with a checkpoint to resume from.
-
-    Attributes
-    ----------
-    count
-        How many times the rank has been asked to stop.
-    wait_s
-        How long the job may wait for its next boundary, in seconds.
-    is_damaged
-        Whether the rank will not finish its epoch, because the signal that requested the stop may also have killed the
-        rank's subprocesses.
-    """
-
-    rank: Rank
-    why: str
-    count: int = 1
-    wait_s: float = math.inf
-    is_damaged: bool = False
 
 
 @dataclass(frozen=True, slots=True)

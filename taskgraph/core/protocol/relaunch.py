@@ -29,11 +29,12 @@ import signal
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import NamedTuple, TypeAlias
+from typing import TypeAlias
 
 from taskgraph.core.protocol.attempts import ATTEMPTS
 from taskgraph.core.protocol.ending import Ending
-from taskgraph.ids import Epoch, Host, TaskId
+from taskgraph.core.protocol.host_failure import HostFailure
+from taskgraph.ids import Epoch, TaskId
 
 FRUITLESS = 3
 """The job ends after this many relaunches in a row without progress."""
@@ -83,31 +84,6 @@ class Wish:
         do that, or cannot receive the request yet.
         """
         return bool(self.end) and (self.at_once or not stopping)
-
-
-class HostFailure(NamedTuple):
-    """An exception for which a host may be to blame: a device error, or any error in the setup code of a relaunch.
-
-    Attributes
-    ----------
-    is_of_device
-        Whether a device has failed.
-    is_of_program
-        Whether the program is to blame after all, because its setup code cannot run twice. `why` then says what to
-        change.
-    is_of_launcher
-        Whether the environment variables that the launcher sets are the suspected cause.
-    """
-
-    host: Host
-    why: str
-    is_of_device: bool
-    time: float = 0.0
-    is_of_program: bool = False
-    is_of_launcher: bool = False
-
-    def __str__(self) -> str:
-        return f"{'a device' if self.is_of_device else 'a rank'} on {self.host} failed with {self.why}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -27,7 +27,6 @@ from typing import NamedTuple, TypeAlias
 from taskgraph.core.program_needs import OF_GRAPHS, ProgramNeeds
 from taskgraph.core.protocol.checkpoints import Name
 from taskgraph.core.protocol.ending import STOPPED_EARLY, Ending
-from taskgraph.core.protocol.etcd_keys import StopRequested
 from taskgraph.ids import Epoch, Rank
 
 WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)
@@ -44,6 +43,28 @@ _DAMAGE = ", which may have ended its subprocesses too, so the work since its la
 
 Locate: TypeAlias = Callable[[Epoch], str | None]
 """Describes a boundary for the user, such as ``"step 4"``. Returns None if the job has no state to save there."""
+
+
+@dataclass(frozen=True, slots=True)
+class StopRequested:
+    """A rank was asked to stop the job early, with a checkpoint to resume from.
+
+    Attributes
+    ----------
+    count
+        How many times the rank has been asked to stop.
+    wait_s
+        How long the job may wait for its next boundary, in seconds.
+    is_damaged
+        Whether the rank will not finish its epoch, because the signal that requested the stop may also have killed the
+        rank's subprocesses.
+    """
+
+    rank: Rank
+    why: str
+    count: int = 1
+    wait_s: float = math.inf
+    is_damaged: bool = False
 
 
 def epoch_at(boundary: Epoch) -> str:

@@ -15,7 +15,6 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from taskgraph.core.checkpoints.catalog import CheckpointCatalog, ResumePoint
-from taskgraph.core.checkpoints.check import CheckRecorder
 from taskgraph.core.checkpoints.heartbeat import HeartbeatWriter, open_heartbeat
 from taskgraph.core.checkpoints.single_process import SingleProcessCheckpoints
 from taskgraph.core.definition import JobDefinition
@@ -26,7 +25,6 @@ from taskgraph.core.protocol.ending import JobEnded
 from taskgraph.core.protocol.placement import assign
 from taskgraph.core.rank.error_ending import ending_of_error
 from taskgraph.core.rank.observer import Observer
-from taskgraph.core.rank.probes.checked import CheckedCheckpoints
 from taskgraph.core.rank.probes.injection import refuse_in_one_process
 from taskgraph.core.rank.start.resume_point import find_resume_point_alone
 from taskgraph.core.rank.threads.agreement import JobThreads
@@ -166,6 +164,10 @@ def _checkpoints(
     config, run = definition.config, resume_point.run
     catalog = CheckpointCatalog(heartbeat.store, config, run, resume_point)
     plan = None if config.needs.calls_engine else config.check_plan
-    if (recorder := CheckRecorder.of_next_job(plan, config.num_tasks)) is not None:
-        return CheckedCheckpoints(recorder, config, run, catalog, resume_point.decision.boundary)
+    if plan is not None:  # no other job pays for these imports
+        from taskgraph.core.checkpoints.check import CheckRecorder
+        from taskgraph.core.rank.probes.checked import CheckedCheckpoints
+
+        if (recorder := CheckRecorder.of_next_job(plan, config.num_tasks)) is not None:
+            return CheckedCheckpoints(recorder, config, run, catalog, resume_point.decision.boundary)
     return SingleProcessCheckpoints(config, run, catalog, resume_point.decision.boundary, locate=definition.locate)

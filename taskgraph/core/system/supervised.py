@@ -24,10 +24,10 @@ from typing import Self
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.attempts import attempt_id_of
 from taskgraph.core.protocol.ending import Ending
+from taskgraph.core.protocol.host_failure import HostFailure
 from taskgraph.core.protocol.lost_time import Ledger
 from taskgraph.core.protocol.numerics import Numerics
 from taskgraph.core.protocol.pulse import Pulse
-from taskgraph.core.protocol.relaunch import HostFailure
 from taskgraph.core.system.files import read_process, write_atomically, write_process
 from taskgraph.core.system.host_directory import machine, remove_private
 from taskgraph.core.system.mpi_files import LeftFile

@@ -7,8 +7,9 @@ import time
 from taskgraph.core.engine.host.stacks import ask_for_stacks
 from taskgraph.core.etcd.coordinator import Coordinator
 from taskgraph.core.protocol import etcd_keys
-from taskgraph.core.protocol.etcd_keys import JobRequest, StopRequested
+from taskgraph.core.protocol.etcd_keys import JobRequest
 from taskgraph.core.protocol.stacks import describe
+from taskgraph.core.protocol.stopping import StopRequested
 from taskgraph.core.record.commands import STOPPED_BY_USER, Answer, Verb
 from taskgraph.core.record.model import Record
 from taskgraph.core.record.words import several

@@ -10,7 +10,8 @@ from contextlib import suppress
 from taskgraph.config import from_environment
 from taskgraph.core.checkpoints.place import locate
 from taskgraph.core.protocol.ending import STOPPED_EARLY
-from taskgraph.core.protocol.relaunch import EndedAttempt, HostFailure
+from taskgraph.core.protocol.host_failure import HostFailure
+from taskgraph.core.protocol.relaunch import EndedAttempt
 from taskgraph.core.protocol.strength import Plan, is_same_host
 from taskgraph.core.rank.start.inheritance import held_here
 from taskgraph.errors import TaskgraphError

@@ -11,7 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from taskgraph.core.protocol.ending import Ending
-from taskgraph.core.protocol.relaunch import EndedAttempt, HostFailure
+from taskgraph.core.protocol.host_failure import HostFailure
+from taskgraph.core.protocol.relaunch import EndedAttempt
 from taskgraph.core.system.files import read_process, write_atomically, write_process
 from taskgraph.core.system.host_directory import machine
 from taskgraph.core.system.mpi_files import LeftFile

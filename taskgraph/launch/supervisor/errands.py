@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 from taskgraph.core.engine.host.early_failures import take_failures
 from taskgraph.core.engine.host.left_snapshots import RescueOrder
 from taskgraph.core.program_needs import OF_STEPS
-from taskgraph.core.protocol.relaunch import HostFailure
+from taskgraph.core.protocol.host_failure import HostFailure
 from taskgraph.core.protocol.stopping import WARNINGS
 from taskgraph.core.protocol.strength import Plan
 from taskgraph.core.rank.start.inheritance import held_here

@@ -16,8 +16,8 @@ from taskgraph.core.engine.host.keeper_spec import KeeperSpec
 from taskgraph.core.etcd.access import EtcdAccess
 from taskgraph.core.etcd.coordinator import Coordinator
 from taskgraph.core.protocol import etcd_keys
-from taskgraph.core.protocol.etcd_keys import StopRequested, Write
-from taskgraph.core.protocol.stopping import wait_after
+from taskgraph.core.protocol.etcd_keys import Write
+from taskgraph.core.protocol.stopping import StopRequested, wait_after
 from taskgraph.core.rank.start.inheritance import directories
 from taskgraph.core.system import slurm
 from taskgraph.core.system.host_directory import HostDir

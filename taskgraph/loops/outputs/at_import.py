@@ -17,7 +17,7 @@ from contextlib import suppress
 from taskgraph._native.state.interpreter import exit_argument
 from taskgraph.config import from_environment
 from taskgraph.core.engine.host.early_failures import leave_failure
-from taskgraph.core.protocol.relaunch import HostFailure
+from taskgraph.core.protocol.host_failure import HostFailure
 from taskgraph.core.system.causes import Cause, fault_of
 from taskgraph.core.system.origin import journal_pauses
 from taskgraph.core.system.supervised import SupervisedAttempt

@@ -14,9 +14,10 @@ from taskgraph.core.program_needs import OF_RUN, OF_STEPS
 from taskgraph.core.protocol import crowds, etcd_keys
 from taskgraph.core.protocol.decision import Decision, initial_decision
 from taskgraph.core.protocol.ending import Ending
-from taskgraph.core.protocol.etcd_keys import Decided, HostSilent, RankDead, StopRequested
+from taskgraph.core.protocol.etcd_keys import Decided, HostSilent, RankDead
 from taskgraph.core.protocol.failover import DECIDERS, Failover, FenceAndPublish, HostState, Over, Transact, Wait
 from taskgraph.core.protocol.placement import assign
+from taskgraph.core.protocol.stopping import StopRequested
 from taskgraph.core.protocol.strength import same_hosts
 from taskgraph.core.protocol.tombstone import Evidence, Tombstone
 from taskgraph.ids import SidecarId

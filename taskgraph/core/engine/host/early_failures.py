@@ -9,7 +9,7 @@ import json
 import os
 from contextlib import suppress
 
-from taskgraph.core.protocol.relaunch import HostFailure
+from taskgraph.core.protocol.host_failure import HostFailure
 from taskgraph.core.system.files import write_atomically
 from taskgraph.core.system.user_directory import make_in_user_directory, remove_if_empty, shared_memory, user_files
 from taskgraph.errors import UsageError

@@ -50,8 +50,8 @@ from taskgraph.core.etcd.coordinator import Coordinator
 from taskgraph.core.protocol import keeper_phases
 from taskgraph.core.protocol.ending import STOPPED_EARLY, Ending, status_for_launcher
 from taskgraph.core.protocol.failover import Failover
+from taskgraph.core.protocol.host_failure import HostFailure
 from taskgraph.core.protocol.keeper_phases import Fact, KeeperAction, KeeperPhase
-from taskgraph.core.protocol.relaunch import HostFailure
 from taskgraph.core.protocol.tombstone import Evidence, RunningCode
 from taskgraph.core.snapshots.commit_record import CommitRecords
 from taskgraph.core.snapshots.slots import SlotDir
