@@ -16,11 +16,14 @@ import builtins
 import collections
 import io
 import itertools
+import os
 import queue
+import stat
 import threading
 import types
 import weakref
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -394,6 +397,12 @@ def _refuse_foreign_view(path: str, array: Any) -> None:
         )
 
 
+def _is_pipe(file: io.IOBase) -> bool:
+    with suppress(OSError, ValueError):
+        return stat.S_ISFIFO(os.fstat(file.fileno()).st_mode)
+    return False
+
+
 def _refuse_addresses(numbers: Mapping[int, str], seen: Mapping[int, object]) -> None:
     """Raise `Unkeepable` if an integer is the address of an array, or the id of an object, in `seen`.
 
@@ -454,6 +463,8 @@ def refuse(path: str, value: object) -> None:
     if is_on_disk and can_be_reopened(value):
         return
     if is_on_disk and not (is_standard_stream(value) or is_closed_file(value)):
+        if isinstance(value, io.IOBase) and _is_pipe(value):
+            raise Refused(path, f"a pipe, which ends with this process: start the other one within each {words().step}")
         how = f"open it {words().before_the_loop}" if is_for_steps() else words().for_open_file
         raise Refused(path, f"an open file: {how}, or open it within each {words().step}")
     if isinstance(value, types.CoroutineType | types.AsyncGeneratorType):
