@@ -19,6 +19,7 @@ import json
 import os
 import secrets
 import shutil
+import stat
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -543,8 +544,8 @@ class FileJournal:
 
     def _status(self, path: str) -> tuple[int, int] | None:
         with suppress(OSError):
-            if (self.root / path).is_file():
-                status = (self.root / path).lstat()
+            status = (self.root / path).lstat()
+            if stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode):
                 return status.st_size, status.st_mtime_ns
         return None
 

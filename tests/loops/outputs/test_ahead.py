@@ -9,7 +9,7 @@ import pytest
 
 from taskgraph.launch.preload import LIBRARY
 from taskgraph.loops.outputs import reasons
-from tests.helpers.scripts import run
+from tests.helpers.scripts import run, write
 from tests.loops.outputs.test_file_laws import PRELOADED
 from tests.loops.outputs.test_outputs import failed_in_step_5, lines, refused, resumed
 
@@ -155,3 +155,25 @@ def test_an_older_data_set_may_take_its_size_from_itself_only_if_it_is_rolled_ba
     is_refused = launch is PLAIN and "len" in size
     with h5py.File(tmp_path / "rows.h5") as file:
         assert (done.status, list(file["rows"])) == (is_refused, [*range(6 if is_refused else 8)]), done
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("then", ["", "&& rmdir run{step}"], ids=["to a directory", "dangling"])
+def test_a_link_that_each_step_follows_and_moves_on_is_rolled_back(tmp_path, then):
+    body = f"""
+        append("log", os.readlink("latest") if step else "none")
+        os.system(f"mkdir run{{step}} && ln -sfn run{{step}} latest {then}")"""
+    done = resumed(failed_in_step_5(tmp_path, body, **PRELOADED), **PRELOADED)
+    assert (tmp_path / "log").read_text() == lines("none", *(f"run{step}" for step in range(7))), done
+    assert "may differ" not in done.stderr, done
+
+
+def test_a_pipe_to_a_child_is_refused_with_a_remedy_of_its_own(tmp_path):
+    source = """
+        import subprocess
+        child = subprocess.Popen(["cat"], stdin=subprocess.PIPE)
+        for step in tg.steps(3):
+            child.stdin.write(b"a line")
+    """
+    done = run(write(tmp_path, source), checkpoint="saved", **PLAIN)
+    assert done.status == 1 and "child.stdin is a pipe" in done.stderr and "before the loop" not in done.stderr, done
