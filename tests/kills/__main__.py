@@ -126,6 +126,9 @@ def main():
     for name, outcome in zip(launches, series.play_all(launches.values(), options.jobs, options.limit), strict=True):
         print(f"{name}: {outcome}", flush=True)
         outcomes[name] = outcome
+        if outcome.problem:  # at once, since a long series may be interrupted
+            options.into.mkdir(parents=True, exist_ok=True)
+            (options.into / f"{name}.log").write_text(outcome.details)
         if outcome.problem and not options.keep_going:
             break
     seconds, wrong = time.monotonic() - started, [name for name, outcome in outcomes.items() if outcome.problem]
