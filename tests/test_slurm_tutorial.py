@@ -137,13 +137,18 @@ def test_each_other_kind_of_program_finishes_under_the_same_script_and_a_new_sub
     programs = ROOT / "tests/programs/batch"
     source = (programs / f"as_{kind}.py").read_text().replace("plain.arguments()", "40, 0.05, 1000")
     (tmp_path / "study.py").write_text(source)
-    (tmp_path / "plain.py").write_text((programs / "plain.py").read_text().replace("CELLS = 6", "CELLS = 2"))
+    plain = (programs / "plain.py").read_text().replace("CELLS = 6", "CELLS = 2")
+    # The first job slows down after epoch 10, so that it is still running when the signal arrives on a busy machine.
+    plain = plain.replace("sleep(seconds)", "sleep(0.5 if epoch > 10 and os.path.exists('slow') else seconds)")
+    (tmp_path / "plain.py").write_text(plain.replace("import sys", "import os\nimport sys"))
+    (slow := tmp_path / "slow").touch()
     expected = runpy.run_path(str(tmp_path / "plain.py"))["results"](40)
 
     with batch_job.start(TASKGRAPH_CHECKPOINT="saved") as job:
         job.wait_for_line("^epoch 10$", LIMIT_S)
         job.kill(signal.SIGUSR1)
         first = job.finish(LIMIT_S)
+    slow.unlink()
     assert (first.status, batch_job.requeued) == (75, ["40"]), first
     second, third = batch_job.run(TASKGRAPH_CHECKPOINT="saved"), batch_job.run(TASKGRAPH_CHECKPOINT="saved")
     assert (second.status, "epoch 5\n" in second.stdout) == (0, False), second
