@@ -71,6 +71,33 @@ def test_so_does_a_recovery_even_from_the_epoch_after_a_snapshot(tmp_path, hosts
     assert DIFFERS in run(script, **hosts).stderr
 
 
+LOOP = """
+import ctypes
+from taskgraph.core.engine.worker import rank_records
+from taskgraph.loops.run import scheduler
+libc = ctypes.CDLL(None)
+libc.drand48.restype = ctypes.c_double
+scheduler.SHORTEST_S, rank_records.PREFERRED_S = 0, 60  # many snapshots, however busy the machine is
+scheduler.Scheduler.is_always_due = property(lambda self: True, lambda self, value: None)
+
+def walk(comm):
+    total = 0.0
+    for step in comm.steps(16):
+        total += libc.drand48()
+        comm.barrier()
+    return total
+
+tg.run(walk, tasks=2)
+"""
+
+
+@pytest.mark.parametrize("hosts", [{}, pytest.param({"ranks_per_host": 1}, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("step", [8, 9])  # at least one of them follows a snapshot
+def test_so_does_a_recovery_of_tg_run_from_the_step_after_a_snapshot(tmp_path, step, hosts):
+    done = scripts.run(scripts.write(tmp_path, LOOP), faults=f"kill rank=1 step={step}", **hosts)
+    assert (done.status, "was repeated and gave different values for total" in done.stderr) == (1, True), done
+
+
 HARMLESS = {
     "nothing": "self.ctx.rng.random()",
     "a clock": "time.perf_counter()",

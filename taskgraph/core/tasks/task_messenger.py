@@ -57,6 +57,9 @@ class TaskRecords(Protocol):
     def has_use(self, boundary: Epoch) -> bool:
         """Return whether a restore may need the record of what follows a boundary."""
 
+    def expect(self, task: TaskId, boundary: Epoch) -> None:
+        """Note that a task records the step after a boundary. Until `keep`, a recovery may prefer an older one."""
+
     def keep(self, task: TaskId, boundary: Epoch, record: bytes) -> None:
         """Store a record beside the snapshot of a boundary, its copies and its checkpoint."""
 

@@ -77,6 +77,7 @@ class LoopTask(Runner, Task):
             self._load(parts, False)
         self._ctx, self._epoch = ctx, epoch
         if self.waits_for_boundary and self._record is None and ctx._messenger.records.has_use(epoch):
+            ctx._messenger.records.expect(self.id, epoch)
             self.begin_record(epoch)
         self._note_position(epoch)
         self._scheduler = ctx._messenger.shared(Scheduler)

@@ -5,6 +5,8 @@ record, and each costs it less than `PREFERRED_S` of work:
 
 - After a record, the rank votes against snapshots until it can afford the next record.
 - While an epoch is recorded, a recovery prefers the snapshot before, whose record is complete.
+
+`tg.run` records the step after each snapshot, so it needs only the second rule.
 """
 
 from __future__ import annotations
@@ -69,11 +71,13 @@ class RankRecords:
         self._is_on = self._observe is not None or (definition.user_tasks is None and not is_checked)
         # With other values of these options, the program may differ from the one that wrote its checkpoint.
         self._is_same_program = config.resume in ("auto", "idempotent") and config.code_version is None
-        self._sets_pace = config.protect_every is None and config.max_lost_s is None
+        # A loop chooses the length of its epochs, and takes a snapshot after each.
+        self._sets_pace = (config.protect_every is None or definition.user_tasks is None) and config.max_lost_s is None
         self._pace, self._due_at, self._wanted = Pace(first=1, recent=2), 0.0, -1
         self._observed: Mapping[TaskId, ObservedEpoch] = {}
         self._first: dict[TaskId, bytes] = {}
         self._since, self._began, self._boundary = 0.0, 0.0, 0
+        self._step_boundary, self._unrecorded = -1, set[TaskId]()
         self.look_at, self.is_stopping, self.last, self.recorded = math.inf, False, -1, -1
         self.has_updates: Callable[[], bool] = bool
         self._may_undo, self._step_s = True, math.inf
@@ -87,6 +91,7 @@ class RankRecords:
         self._first = {one[0]: found for one in sources if self._is_on and (found := self._snapshots.record_of(one))}
         self._observed, self._since, self._boundary = {}, time.monotonic(), restore.boundary
         self.look_at, self.last, self.recorded = math.inf if self._observe is None else 0.0, -1, -1
+        self._step_boundary, self._unrecorded = -1, set()
         self._snapshots.keep_older(-1)
         self._may_undo = True  # the tree is new, so the ranks say it again
         if self._observe is not None and self._sets_pace and not self._due_at:  # until the cost is known
@@ -106,6 +111,13 @@ class RankRecords:
         """See `TaskRecords`."""
         return self._is_on and self._snapshots.keeps_records(boundary)
 
+    def expect(self, task: TaskId, boundary: Epoch) -> None:
+        """See `TaskRecords`."""
+        if boundary != self._step_boundary:
+            self._prefer(-1 if self._unrecorded else self._step_boundary, boundary)
+            self._step_boundary, self._unrecorded = boundary, set()
+        self._unrecorded.add(task)
+
     def keep(self, task: TaskId, boundary: Epoch, record: bytes) -> None:
         """See `TaskRecords`."""
         if (decision := self._member.decision) is None or not self._snapshots.admits(decision.generation):
@@ -113,6 +125,11 @@ class RankRecords:
         self._snapshots.keep_record(headed := HEAD.pack(task, boundary, decision.generation) + record)
         for backup in decision.layout.replicas[task][1:] if self._transport and self._member.has_backups else ():
             self._transport.send_control(backup, Topic.RECORD, 0, headed)  # type: ignore[union-attr]
+        if boundary == self._step_boundary:
+            self._unrecorded.discard(task)
+            if not self._unrecorded:  # the epoch goes on for many steps, and now has its record
+                self._snapshots.prefer(-1, -1)
+                self._keep_older(boundary)
 
     def receive(self, data: bytes) -> None:
         """Handle `Topic.RECORD`."""
@@ -161,10 +178,19 @@ class RankRecords:
         tasks = [one for one in primaries if one.id in first] if first else []
         if is_due and epoch != self._boundary and self._member.plan.is_due(epoch):
             tasks = primaries[:RECORDED_TASKS]
-        if tasks and self.recorded >= 0 and now - self._began < PREFERRED_S and self._may_go_back:
-            self._snapshots.prefer(self.recorded, epoch)
-        self._began, self._observed = now if tasks else self._began, self._replicas.observe(tasks, self._observe, first)
+        if tasks:
+            self._prefer(self.recorded, epoch)
+        self._observed = self._replicas.observe(tasks, self._observe, first)
         return bool(tasks) or epoch == self.last
+
+    def _prefer(self, recorded: Epoch, boundary: Epoch) -> None:
+        """Begin the record after a boundary. Until it is complete, a recovery prefers the one that was `recorded`."""
+        before, self._began = self._began, time.monotonic()
+        if recorded >= 0 and self._began - before < PREFERRED_S and self._may_go_back:
+            self._snapshots.prefer(recorded, boundary)
+
+    def _keep_older(self, recorded: Epoch) -> None:
+        self._snapshots.keep_older(recorded if self._may_go_back and not self._member.has_backups else -1)
 
     @property
     def _may_go_back(self) -> bool:
@@ -195,4 +221,4 @@ class RankRecords:
             if self._sets_pace:
                 self.set_pace(self._began, self._pace.due_s)
         self.look_at = 0.0 if self.is_stopping or self._wanted > epoch else self._due_at
-        self._snapshots.keep_older(epoch if self._may_go_back and not self._member.has_backups else -1)
+        self._keep_older(epoch)
