@@ -34,7 +34,7 @@ job = tg.Job("walk", num_tasks=2, epochs=12, checkpoint="saved")
 job.set_task_builder(lambda task_id: Walker())
 sys.exit(job.start())
 """
-HIDDEN = "libc.drand48()"
+HIDDEN = "-libc.drand48()"  # on a busy machine, a small positive number could be a duration
 DIFFERS = "was repeated and gave different values for the value for"
 
 
@@ -83,7 +83,7 @@ scheduler.Scheduler.is_always_due = property(lambda self: True, lambda self, val
 def walk(comm):
     total = 0.0
     for step in comm.steps(16):
-        total += libc.drand48()
+        total -= libc.drand48()
         comm.barrier()
     return total
 
