@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import lru_cache
@@ -56,6 +57,8 @@ _STOOD_STILL: dict[str, float] = {}
 def submit(lab: Lab, request: pytest.FixtureRequest) -> Iterator[Callable[..., Batch]]:
     """Submit jobs that are ended with the test."""
     batches: list[Batch] = []
+    # An earlier test may have cancelled the same command, whose work would then be resumed.
+    shutil.rmtree(lab.directory / ".taskgraph-checkpoints", ignore_errors=True)
 
     def start(command: Sequence[str], *sbatch: object, env: Mapping[str, str] | None = None) -> Batch:
         batches.append(Batch(lab, command, list(map(str, sbatch)), env))
