@@ -227,6 +227,7 @@ def driver(path, step="", at_exit="pass"):
 
 def test_what_was_left_unprotected_is_found_in_state_lines_and_files_and_named(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("TASKGRAPH_STRICT", "0")  # a survivor that has finished the epoch would notice the loss
     step = "self.x[1, 2] = self.calls"
     at_exit = """if self.id == 0:
             print(f"{self.calls} calls in {time.time()} s")
