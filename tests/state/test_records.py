@@ -40,6 +40,11 @@ class Slotted:
     value: object
 
 
+class NoPickle:
+    def __reduce__(self):
+        raise TypeError("no pickle")
+
+
 class Pair(NamedTuple):
     left: object
     right: object
@@ -150,6 +155,48 @@ def test_such_items_are_stored_as_their_numbers_alone():
     taken = saver.take(is_readable=True)
     assert len(taken.pickled) + len(taken.table) < 1000
     assert bytes(taken.large[0]) == b"".join(struct.pack("<qd", at, at / 7) for at in range(5000))
+
+
+ROW_EDITS = {
+    "none": lambda state: None,
+    "a value": lambda state: state["rows"][7].update(loss=math.nan, best=state["rows"][50]),
+    "an object as a key": lambda state: state["rows"][7].update({Pair(1, 2): 3}),
+    "a new row": lambda state: state["rows"].append({"of": state["rows"]}),
+    "a shift": lambda state: state["rows"].pop(0),
+    "a cut": lambda state: state["rows"].__delitem__(slice(60, None)),
+    "a replacement": lambda state: state["rows"].__setitem__(3, {"step": -1}),
+    "a second list": lambda state: state.update(copy=state["rows"][::-1]),
+    "an array": lambda state: state["u"].fill(1),
+}
+
+
+@given(st.lists(st.sampled_from(list(ROW_EDITS)), max_size=4), st.booleans())
+def test_rows_from_before_the_loop_are_restored_in_place_whatever_became_of_their_list(edits, is_readable):
+    def start():
+        rows, u = [{"step": at, "loss": at / 7, "phase": f"p{at % 3}"} for at in range(99)], np.zeros(3)
+        rows[40], rows[41]["u"] = "no row", u
+        return {"rows": rows, "u": u, "again": [rows[80], rows[3]]}
+
+    state, heir = start(), start()
+    saver, restorer = protected(state=state), protected(state=heir)
+    firsts = list(zip(state["rows"], heir["rows"], strict=True))
+    for edit in edits:
+        ROW_EDITS[edit](state)
+    restorer.restore(saver.take(is_readable=is_readable).frozen(), needs_all=True)
+    assert outline([heir, [one for _, one in firsts]], {}) == outline([state, [one for one, _ in firsts]], {})
+
+
+def test_such_rows_are_stored_as_their_numbers_alone():
+    taken = protected(rows=[{"step": at, "loss": at / 7} for at in range(5000)]).take()
+    assert len(taken.pickled) < 1000 and taken.nbytes < 5000 * 16 + 1000
+
+
+def test_such_a_row_is_named_if_it_cannot_be_saved():
+    rows = [{"step": at} for at in range(99)]
+    saver = protected(rows=rows)
+    rows[70]["items"] = NoPickle()
+    with pytest.raises(Unkeepable, match=r"rows\[70\]"):
+        saver.take()
 
 
 @settings(max_examples=15)

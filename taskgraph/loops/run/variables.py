@@ -165,6 +165,7 @@ class TaskVariables(LoopState):
                 own_memory(array)
                 self._found[base] = self._found[self._paths[id(array)]]
                 self._first.pop(base, None)
+                self._rows = []  # a snapshot then looks at all of `_found` again
 
     def copy_of(self, name: str) -> Packed | None:
         """Return a copy of the variable `name` and all objects reachable from it, or None if it is not a local."""

@@ -136,6 +136,7 @@ class Variables(LoopState):
         super().__init__(self._frames)
         # The setup code may draw numbers without a seed, so only what cannot be restored is left to it.
         self._first = {path: one for path, one in self._first.items() if not self._found[path][0].flags.writeable}
+        self._together = [path for path, (_, kind) in self._found.items() if isinstance(kind, InSharedDirectory)]
         self._dry_run = DryRun(self._all_paths())
         self._of_libraries = LibraryVariables(self._codes, self._all_paths(), self._scratch)
         self._omissions = Omissions(self._found, self._all_paths(), self._enclosed.slots)
@@ -445,7 +446,11 @@ class Variables(LoopState):
             raise self._refusal
         self._tables.refuse_changes()
         self._note_left_over()
-        shared = [(value, kind) for value, kind in self._found.values() if isinstance(kind, InSharedDirectory)]
+        shared = [
+            (one, kind)
+            for one, kind in map(self._found.__getitem__, self._together)
+            if isinstance(kind, InSharedDirectory)
+        ]
         try:
             for value, kind in shared:
                 kind.write_together(value)

@@ -65,6 +65,7 @@ from taskgraph.state.objects.whole import fill_whole, is_kept_whole, reduce_plai
 from taskgraph.state.registry.adapter import SCRATCH_OBJECTS, adapter_of, libraries, mark_as_scratch
 from taskgraph.state.registry.attributes import array_attributes
 from taskgraph.state.registry.words import words
+from taskgraph.state.saving.first_rows import Spliced, items_of
 
 
 class CannotCopy(pickle.PicklingError):
@@ -103,7 +104,7 @@ _DEPTH = 10_000
 _CONTAINERS = (list, tuple, dict)
 _MOST_NESTED = 100
 _LIST_ITERATORS: tuple[type, ...] = (type(iter([])), type(reversed([])))
-_REPLACED = frozenset({set, frozenset, ArrayContent, *_LIST_ITERATORS})
+_REPLACED = frozenset({set, frozenset, ArrayContent, Spliced, *_LIST_ITERATORS})
 
 
 @contextmanager
@@ -276,6 +277,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             return self._plain(value)
         if is_long:
             return self._records(value)
+        if type(value) is Spliced:
+            return ("spliced", *value.parts)
         if type(value) in _LIST_ITERATORS:
             return self._iterator(value)
         if type(value) is ArrayContent:
@@ -693,6 +696,8 @@ class StateUnpickler(Unpickler):
                 records: Any = self._made.setdefault(number, [])
                 records += joined(pieces)
                 return records
+            case ("spliced", *parts):
+                return [item for part in parts for item in items_of(part, self.persistent_load)]
             case ("set", number, cls, *content):
                 made: Any = self._made.setdefault(number, cls())
                 if content:

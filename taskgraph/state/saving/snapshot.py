@@ -19,6 +19,7 @@ from __future__ import annotations
 import collections
 import ctypes
 import io
+import itertools
 import pickle
 import re
 import sys
@@ -52,6 +53,7 @@ from taskgraph.state.registry.kind import Hooks, Kind
 from taskgraph.state.registry.remedies import how_to_save
 from taskgraph.state.registry.words import words
 from taskgraph.state.saving import pickling
+from taskgraph.state.saving.first_rows import Part, Rows, Spliced, first_rows, in_parts, items_of
 from taskgraph.state.saving.register import check_registrations
 from taskgraph.state.saving.remade import Remade, unsaveable
 from taskgraph.state.saving.table import with_table
@@ -184,6 +186,9 @@ class LoopState:
         self._types = [(path, value, type(value)) for path, (value, kind) in self._found.items() if kind is OBJECT]
         self._memory = [path for path, (one, kind) in self._found.items() if kind.is_tensor or type(one) is np.ndarray]
         self._lists = {path for path, (_, kind) in self._found.items() if kind is SEQUENCE}
+        self._rows = list(first_rows(self._found))
+        in_bulk = {path for one in self._rows for path in one.paths}
+        self._not_rows = [path for path in self._found if path not in in_bulk]
         self._sharing = [one for one, _ in self._found.values() if adapter_of(type(one)).shared is not None]
         self._hooks = _FirstHooks(self._tensors())
         self._remade = Remade(self._found.values(), self._leave_out, variables)
@@ -325,11 +330,12 @@ class LoopState:
         return unsaveable(roots, self._dump, lambda value: isinstance(value, self._leave_out))
 
     def _pack(self, *, is_readable: bool) -> Packed:
-        self._refuse_held_locks()
         # Read the variables first: until a frame's `f_locals` is refreshed, it keeps their old values alive.
         variables = self._remade.as_saved(self._variables())
         self._release_unreferenced_arrays()
-        changed = {path: one for path, one in self._found.items() if not self._is_same(path, one[0])}
+        rows, found = self._copy_rows()
+        _refuse_held_locks(found)
+        changed = {path: one for path, one in found.items() if not self._is_same(path, one[0])}
         taken = {path: content_at(path, *one) for path, one in changed.items() if not _is_list(*one)}
         outside, names, kept_settings = self._take_outside()
         types_ = [(path, type(value)) for path, value, cls in self._types if type(value) is not cls]
@@ -338,21 +344,42 @@ class LoopState:
         prints = self._fingerprint(variables)
         # Lists are copied only now, since the fingerprint is quicker for rows to which nothing else refers.
         taken |= {path: content_at(path, *one) for path, one in changed.items() if path not in taken}
+        copies = {id(taken[path][0]) for path in self._lists & taken.keys() if taken[path] is not None}
+        for path, of_list in itertools.groupby((one for one, _ in rows), lambda one: one.path):
+            copies.remove(id(taken[path][0]))
+            taken[path] = Spliced(sections := in_parts(taken[path][0], of_list)), taken[path][1]
+            copies.update(map(id, sections))
         contents = [(path, content) for path in changed if (content := taken[path]) is not None]
-        copies = {id(content[0]) for path, content in contents if path in self._lists}
+        of_rows: list[Part] = [(one.path, one.start, copied) for one, copied in rows]
+        stored = Spliced([*of_rows, contents]) if rows else contents
         hooks = self._hooks.changed()
         self._weak.clear()
         try:
-            parts = contents, types_, variables, deleted, results, prints, outside, names, kept_settings
+            parts = stored, types_, variables, deleted, results, prints, outside, names, kept_settings
             state = self._dump((*parts, *hooks.values()), copies)
         except Exception as error:
             assigned = [(path + name, value) for path, (found, *_) in names for name, value in found.items()]
             hooked = [(f"a hook of {path}", one) for path, one in hooks.items()]
+            contents[:0] = (one for part in of_rows for one in items_of(part, self.known().__getitem__))
+            self._rows = []  # the caller may try again without one of them
             raise self._culprit([*contents, *outside, *assigned, *hooked], variables, error) from error
-        self._refuse_weakly_held((contents, variables, outside, names, hooks))
+        self._refuse_weakly_held((stored, variables, outside, names, hooks))
         self._note_contents(contents)
         state = with_table(state, self._readable(variables, outside)) if is_readable else state
         return state._replace(shared=in_memory_of(self._shared(), state.large)) if self._sharing else state
+
+    def _copy_rows(self) -> tuple[list[tuple[Rows, list[dict[Any, Any]]]], Found]:
+        """Return the rows that are stored in bulk, with their copies, and all other objects."""
+        if not self._rows:
+            return [], self._found
+        rows, paths = [], self._not_rows
+        for one in self._rows:
+            items, kind = self._found[one.path]
+            if kind is SEQUENCE and not self._is_same(one.path, items) and (copies := one.copied()) is not None:
+                rows.append((one, copies))
+            else:
+                paths = paths + one.paths
+        return rows, {path: self._found[path] for path in paths if path in self._found}
 
     def _shared(self) -> Iterator[object]:
         """Yield the objects that adapters expect to be the same in all tasks."""
@@ -393,13 +420,6 @@ class LoopState:
                 "reachable only through weak references, or through a variable that is not read again: keep it in a "
                 "list, and remove it from the list when it is no longer needed",
             )
-
-    def _refuse_held_locks(self) -> None:
-        """Raise `Unkeepable` if a lock is held, which a restart cannot restore."""
-        for path, (value, kind) in self._found.items():
-            if kind is LOCK and is_held(value):
-                step = words().step
-                raise Refused(path, f"a lock that is held across {step}s: release it within the {step}")
 
     def _release_unreferenced_arrays(self) -> None:
         """Forget the large arrays that only this object keeps alive, so that their memory is freed.
@@ -641,6 +661,14 @@ def bind(frame: types.FrameType, variables: Mapping[str, object], deleted: Seque
         for name in deleted:
             names.pop(name, None)
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(bool(deleted)))
+
+
+def _refuse_held_locks(found: Found) -> None:
+    """Raise `Unkeepable` if a lock is held, which a restart cannot restore."""
+    for path, (value, kind) in found.items():
+        if kind is LOCK and is_held(value):
+            step = words().step
+            raise Refused(path, f"a lock that is held across {step}s: release it within the {step}")
 
 
 def _is_list(value: object, kind: Kind) -> bool:
