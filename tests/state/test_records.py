@@ -186,6 +186,20 @@ def test_rows_from_before_the_loop_are_restored_in_place_whatever_became_of_thei
     assert outline([heir, [one for _, one in firsts]], {}) == outline([state, [one for one, _ in firsts]], {})
 
 
+@dataclass(unsafe_hash=True)
+class Key:
+    number: int = 0
+
+
+def test_such_a_row_keeps_keys_that_are_equal_until_they_are_restored():
+    state, heir = ({"rows": [{"step": at} for at in range(99)], "keys": [Key(), Key()]} for _ in range(2))
+    saver, restorer = protected(state=state), protected(state=heir)
+    state["keys"][1].number = 1
+    state["rows"][7].update(zip(state["keys"], "ab", strict=True))
+    restorer.restore(saver.take().frozen(), needs_all=True)
+    assert heir["rows"][7] == {"step": 7, Key(0): "a", Key(1): "b"}
+
+
 def test_such_rows_are_stored_as_their_numbers_alone():
     taken = protected(rows=[{"step": at, "loss": at / 7} for at in range(5000)]).take()
     assert len(taken.pickled) < 1000 and taken.nbytes < 5000 * 16 + 1000
