@@ -9,6 +9,7 @@ from click.testing import CliRunner
 
 from taskgraph.cli.main import main
 from taskgraph.cli.report.document import render
+from tests.helpers.endings import KERNEL_KEEPS_STATUS
 from tests.helpers.records import simulated_record
 from tests.helpers.reports import NAMES, record_with_names
 from tests.helpers.supervised import RING, supervised
@@ -88,7 +89,7 @@ def test_the_report_of_a_real_job_has_its_failure_and_names_its_slow_rank(visit,
     assert marks.count("failure") == 1
     assert "checkpoint" in marks
     assert "boundary" in marks or kind == "graph"  # only long ones of a graph are recorded
-    assert "SIGKILL" in page.inner_text("#events")
+    assert "SIGKILL" in page.inner_text("#events") or not KERNEL_KEEPS_STATUS
     assert page.locator("#variables code").first.inner_text() == "field"
     for role in ("primary", "backup"):
         assert sorted(page.locator(f"#hosts .{role}").all_inner_texts()) == ["0", "1", "2", "3"]

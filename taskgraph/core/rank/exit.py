@@ -39,7 +39,7 @@ from taskgraph.core.system.invocation import script
 from taskgraph.core.system.launcher import abort_hydra, detect, launchers, rank_in
 from taskgraph.core.system.mpi_files import own_segments, pmix_library, remove_own_segments
 from taskgraph.core.system.mpi_finalize import finalize_if_asked, never_finalize
-from taskgraph.core.system.processes import Process, pidfd_to_poll
+from taskgraph.core.system.processes import Process, open_pidfd
 from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.core.system.survival import has_ulfm, survives
 from taskgraph.core.system.waiter import fork as waiter
@@ -482,7 +482,7 @@ def exit_through_mpi(status: int, directory: HostDir) -> int:
     # A plain timeout would be wrong, because another rank may legitimately run its program for hours after the job. The
     # guard's clock starts only when one of `others` has ended, which a pidfd shows without polling.
     # https://man7.org/linux/man-pages/man2/pidfd_open.2.html
-    descriptors = [pidfd_to_poll(process) for process in others]
+    descriptors = [open_pidfd(process) for process in others]
     exit_guard.limit(
         [descriptor for descriptor in descriptors if descriptor is not None and descriptor >= 0],
         None in descriptors,

@@ -35,7 +35,11 @@ if os.getsid(0) == os.getpid():  # no terminal can hang up on it, so SIGHUP is m
 if os.getppid() == int(sys.argv[1]):
     os.execv(sys.argv[2], sys.argv[2:])
 """
-_PIDFD_OPEN = 434  # the number of the system call on all architectures but Alpha and MIPS
+_LIBC = ctypes.CDLL(None, use_errno=True)
+# A Python that was built for old kernels, such as conda's, has no functions for these system calls. Their numbers are
+# the same on all architectures but Alpha and MIPS.
+_PIDFD_SEND_SIGNAL = 424
+_PIDFD_OPEN = 434
 _EXITING = 0x4  # PF_EXITING: set as soon as a process dies, long before its memory is freed and its pidfd fires
 _HIDDEN = -1
 """The start time of another user's process that the mount option ``hidepid`` keeps us from reading."""
@@ -243,7 +247,7 @@ def has_other_users() -> bool:
 
 def signal_at_death_of_parent(number: int) -> None:
     """Let the kernel send this process a signal when the thread that has started it ends; 0: none."""
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(number))
+    _LIBC.prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(number))
 
 
 @contextlib.contextmanager
@@ -286,7 +290,7 @@ def kill(process: Process, sig: int = signal.SIGKILL) -> bool:
         if descriptor < 0:
             os.kill(process.pid, sig)
         else:
-            signal.pidfd_send_signal(descriptor, sig)
+            _syscall(_PIDFD_SEND_SIGNAL, descriptor, sig, 0, 0)
     except ProcessLookupError:
         return False
     finally:
@@ -321,22 +325,20 @@ def unbound() -> Iterator[None]:
             os.sched_setaffinity(0, bound)
 
 
-def pidfd_to_poll(process: Process) -> int | None:
-    """Do what `open_pidfd` does, also in a Python that was built for old kernels. It cannot send signals through it."""
-    if (descriptor := open_pidfd(process)) == -1:
-        descriptor = max(int(ctypes.CDLL(None).syscall(_PIDFD_OPEN, process.pid, 0)), -1)
-        if descriptor == -1 and not os.path.exists(f"/proc/{process.pid}"):
-            return None
-    return descriptor
+def _syscall(number: int, *arguments: int) -> int:
+    result: int = _LIBC.syscall(*map(ctypes.c_long, (number, *arguments)))
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
 
 
 def open_pidfd(process: Process) -> int | None:
-    """Return a pidfd; None if the process has ended, -1 if this kernel or Python does not support pidfds."""
+    """Return a pidfd; None if the process has ended, -1 if the kernel does not support pidfds."""
     try:
-        descriptor = os.pidfd_open(process.pid)
+        descriptor = _syscall(_PIDFD_OPEN, process.pid, 0)
     except ProcessLookupError:
         return None
-    except (AttributeError, OSError):
+    except OSError:
         return -1 if alive(process) else None
     found = read_stat(process.pid)  # after the open: now the descriptor cannot change its process
     if not (alive(process) if found is None else found.start == process.start):
@@ -352,7 +354,7 @@ class Watch:
     """
 
     POLL_S = 0.05
-    """How often processes are checked if the kernel or this Python does not support pidfds, in seconds."""
+    """How often processes are checked if the kernel does not support pidfds, in seconds."""
 
     def __init__(self) -> None:
         self._poll = select.poll()

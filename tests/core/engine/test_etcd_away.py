@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 import shutil
 import signal
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ from taskgraph.core.etcd.access import EtcdAccess
 from taskgraph.core.etcd.channel import EtcdChannel
 from taskgraph.errors import CoordinatorFull
 from taskgraph.testing.leftovers import processes
+from tests.helpers.endings import ended_as
 from tests.helpers.etcds import LIMIT_S as ETCD_LIMIT_S
 from tests.helpers.etcds import Etcds, OwnEtcd, free_port, wait_until_serving
 from tests.helpers.fates import LIMIT_S, PROGRAM, assert_right, failure_line
@@ -56,7 +58,7 @@ def test_a_failure_in_an_outage_is_handled_when_etcd_is_back(mpirun, users):
     users.start()
     done = job.finish(LIMIT_S)
     assert_right(done, 30)
-    assert "killed by SIGKILL" in failure_line(done) or "MPI reports" in failure_line(done)
+    assert re.search(ended_as("killed by SIGKILL") + "|MPI reports", failure_line(done)), done
 
 
 @pytest.mark.soak
@@ -188,4 +190,4 @@ def test_the_jobs_own_etcd_and_a_rank_may_be_killed_at_the_same_moment(mpirun):
         os.kill(pid, signal.SIGKILL)
     done = job.finish(LIMIT_S)
     assert_right(done, 40)
-    assert "killed by SIGKILL" in failure_line(done) or "MPI reports" in failure_line(done)
+    assert re.search(ended_as("killed by SIGKILL") + "|MPI reports", failure_line(done)), done

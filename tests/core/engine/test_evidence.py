@@ -9,6 +9,7 @@ import signal
 import pytest
 
 from taskgraph.testing.leftovers import processes
+from tests.helpers.endings import ended_as
 from tests.helpers.fates import LIMIT_S, PROGRAM, assert_right, failure_line, known_at, met_at
 
 LEASE_S = 2.0
@@ -25,8 +26,7 @@ def test_a_rank_that_dies_is_known_to_all_at_once_with_the_cause(mpirun, fate, w
     done = mpirun.run(PROGRAM, ranks=3, args=[12, 0.01, f"1:5:{fate}"], env=env, ulfm=True, timeout_s=LIMIT_S)
     assert_right(done, 12)
     line = failure_line(done)
-    # Its launcher may have taken notice of the death before anybody here had looked, and then only newer kernels tell.
-    assert words in line or re.search(r"its process ended: pid \d+ ended,", line), line
+    assert re.search(ended_as(words), line), line
     assert "rank 1 on host" in line
     assert "goes back to epoch 5 " in line or "goes back to epoch 4 " in line
     known = known_at(done)

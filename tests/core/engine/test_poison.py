@@ -16,6 +16,7 @@ from taskgraph.core.protocol.placement import assign
 from taskgraph.core.protocol.tombstone import Evidence, RunningCode, Tombstone
 from taskgraph.ids import SidecarId
 from taskgraph.testing import kill_at
+from tests.helpers.endings import ended_as
 
 
 def died(rank, working, at=0.0, detail="pid 7 killed by SIGSEGV"):
@@ -163,7 +164,7 @@ def test_a_task_that_always_crashes_in_an_epoch_ends_the_job_with_its_name(mpiru
         r"taskgraph: task 2, epoch 3: the code of task 2 has crashed 3 processes in a row \(ranks \d, \d, \d\)",
         lines[0],
     ), done
-    assert "killed by SIGSEGV" in lines[0], done
+    assert re.search(ended_as("killed by SIGSEGV"), lines[0]), done
     assert done.stdout.split() == ["status", "1"] * 3, done
 
 
@@ -228,4 +229,4 @@ def test_a_job_that_loses_its_last_rank_fails_although_the_launcher_would_return
                 os.kill(pid, signal.SIGKILL)
         done = job.finish()
     assert done.status, done
-    assert re.search(rf"the job is lost: all its ranks have died, the last one.*: pid \d+ {ended}", done.stderr)
+    assert re.search(rf"the job is lost: all its ranks have died, the last one.*: {ended_as(ended)}", done.stderr)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from taskgraph.core.engine.keeper.rank_watch import JUMP_S, RankWatch
 from taskgraph.core.protocol.tombstone import STOPPED_S, Evidence
 from taskgraph.core.system.process_handle import ProcessHandle
 from taskgraph.core.system.processes import Condition, Process, condition
+from tests.helpers.endings import ended_as
 from tests.helpers.kept_machine import until
 
 
@@ -78,12 +80,13 @@ def test_a_signal_is_named_and_a_kill_for_lack_of_memory_guessed(child):
     assert death.detail.endswith("killed by SIGKILL, probably by the kernel for lack of memory")
 
 
-def test_how_a_process_ended_is_known_after_its_parent_took_notice_where_the_kernel_tells(child):
+def test_how_a_process_ended_is_known_after_its_parent_took_notice_where_the_kernel_tells(child, monkeypatch):
+    monkeypatch.delattr(os, "pidfd_open", raising=False)  # as in conda's Python
     observed = ProcessHandle(named(child))
     exit_with(child, 7)
     child.wait()
     assert observed.condition() is Condition.GONE
-    assert str(observed.exit()) in ("exited with code 7", "ended")  # the latter before Linux 6.15
+    assert re.fullmatch(ended_as("exited with code 7"), f"{observed.process} {observed.exit()}")
     observed.close()
     observed.close()
 

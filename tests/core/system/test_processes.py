@@ -164,7 +164,7 @@ def test_a_watch_can_be_closed_twice_and_woken_after(watch: Watch) -> None:
 def test_without_pidfds_a_death_is_found_by_looking(
     child: subprocess.Popen[bytes], watch: Watch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delattr(os, "pidfd_open", raising=False)
+    monkeypatch.setattr("taskgraph.core.system.processes._PIDFD_OPEN", -1)  # ENOSYS, as before Linux 5.3
     process = named(child)
     watch.add(process)
     assert kill(process)

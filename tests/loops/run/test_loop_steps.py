@@ -18,6 +18,7 @@ from taskgraph.core.protocol.faults import parse
 from taskgraph.loops.run.api import _LoopJob
 from taskgraph.loops.run.program import Program
 from taskgraph.loops.run.task import LoopTask
+from tests.helpers.endings import ended_as
 
 
 def two_loops(comm):
@@ -74,7 +75,8 @@ KILLED = """
 def test_under_mpi_a_rank_is_killed_in_the_step_that_the_fault_names(mpirun):
     done = mpirun.run(KILLED, ranks=2, ulfm=True, env={"TASKGRAPH_FAULTS": "kill rank=1 step=100"})
     assert "injected" not in done.stdout
-    assert re.search(r"rank 1 .* killed by SIGKILL.*; the job goes back to step \d+ with 1 rank", done.stderr), done
+    killed = ended_as("killed by SIGKILL")
+    assert re.search(rf"rank 1 .* {killed}.*; the job goes back to step \d+ with 1 rank", done.stderr), done
     assert "in task 1, step 150" in done.stderr, done
     assert "taskgraph: rank 0, task 1: ValueError: enough (status 1)" in done.stderr, done
 
