@@ -121,7 +121,7 @@ class TaskVariables(LoopState):
     def _all_paths(self) -> dict[int, str]:
         if len(self._private.objects) != self._num_shared:  # a step has imported a module
             self._num_shared = len(self._private.objects)
-            self._paths = {id(value): path for path, value in self._private.objects.items()} | self._paths
+            self._paths = {id(value): path for path, value in self._private.objects.copy().items()} | self._paths
             self._forget_local_paths()
         return self._paths
 

@@ -110,3 +110,40 @@ def test_a_module_that_depends_on_the_comm_of_one_task_is_refused_at_its_import(
 def test_a_module_that_computes_with_the_value_of_one_task_gets_a_warning(run_with, caplog):
     run_with("IS_FIRST = number == 0")
     assert "bound_at_import reads number while it is imported" in caplog.text
+
+
+PLUGINS = {
+    "table": "names = []\n",
+    "base": "import table\ntable.names.append('base')\n",
+    "derived": "import base, table\ntable.names.append('derived')\n",
+    "main": """
+        import importlib, time
+        import table
+        import taskgraph as tg
+
+        def main(comm):
+            seen = []
+            for step in comm.steps(12):
+                time.sleep(0.02)
+                for name, first in [{"base": 1}, {"derived": 3}, {"derived": 9}][comm.rank].items():
+                    if step >= first:
+                        importlib.import_module(name)
+                seen.append(sorted(table.names))
+                comm.barrier()
+            return comm.gather(seen)
+
+        if found := tg.run(main, tasks=3):
+            print(found)
+    """,
+}
+
+
+@pytest.mark.parametrize(
+    ("ranks", "env"), [(1, {}), (1, {"TASKGRAPH_REHEARSE": "1"}), (2, {"TASKGRAPH_FAULTS": "kill rank=1 step=6"})]
+)
+def test_a_task_has_the_effects_of_what_its_steps_import_exactly_once(mpirun, tmp_path, ranks, env):
+    for name, text in PLUGINS.items():
+        (tmp_path / f"{name}.py").write_text(textwrap.dedent(text))
+    done = mpirun.run(tmp_path / "main.py", ranks=ranks, ulfm=ranks > 1, cwd=tmp_path, env=env)
+    imports = (1, ["base"]), (3, ["base", "derived"]), (9, ["base", "derived"])
+    assert done.stdout == f"{[[[]] * first + [names] * (12 - first) for first, names in imports]}\n", done

@@ -6,6 +6,9 @@ changed outside the new modules, and these changes are repeated for every other 
 
 Each task also expects its own `comm` in a module that has ``from parallel import comm``. `imported_names.py` describes
 how such statements are repeated.
+
+An import in another thread overlaps with the running task, so not all that changes meanwhile is an effect of the
+import. The engine's own threads import nothing for a task, and record nothing.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from importlib.util import resolve_name
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import is_of_program
@@ -41,8 +44,22 @@ log = shared_logger(__name__)
 _ONCE = "Python runs a module only once for all tasks of a process, and not again after a failure"
 
 
-_Effects = Mapping[str, tuple[Any, Any]]
-"""What an import has changed outside the new modules: for each path, the contents before and after the import."""
+class _Effects(NamedTuple):
+    """What an import has changed outside the new modules.
+
+    Attributes
+    ----------
+    modules
+        The program's modules that the import has loaded.
+    changes
+        For each path, the contents before and after the import.
+    is_doubtful
+        Whether these may include changes that a task has made meanwhile.
+    """
+
+    modules: Sequence[str]
+    changes: Mapping[str, tuple[Any, Any]]
+    is_doubtful: bool
 
 
 class LateImports:
@@ -84,10 +101,11 @@ class LateImports:
         # the slow step of recording all contents.
         self._tried: set[str] = set()
         self._effects: dict[str, _Effects] = {}
-        self._done: dict[TaskId | None, list[_Effects]] = defaultdict(list)
+        self._done: dict[TaskId | None, set[str]] = defaultdict(set)  # the modules whose effects a task has
         self._imports: dict[str, list[str | ImportedName]] = defaultdict(list)  # what each module imports, in order
         self._has_imported: dict[TaskId | None, set[str]] = defaultdict(set)
         self._of_thread = threading.local()
+        self._of_thread.takes_turns = True
 
     def begin(self, task: TaskId, names: Iterable[str], comm_type: type) -> None:
         """Start to intercept imports. Call this when `task` starts or restarts its function.
@@ -100,7 +118,7 @@ class LateImports:
         comm_type
             The class of `comm`. It is used to reject a module that depends on the `comm` of one task.
         """
-        self._comm_type = comm_type
+        self._comm_type, self._of_thread.takes_turns = comm_type, True
         self._done.pop(task, None)
         patches.wrap(When.JOB, "builtins.__import__", partial(self._noticing, _named_in_statement))
         patches.wrap(When.JOB, "importlib.import_module", partial(self._noticing, _named_in_call))
@@ -121,8 +139,10 @@ class LateImports:
         return tuple(sorted(self._has_imported[task])) if self.repeats_names else None
 
     def restore(self, task: TaskId, modules: Iterable[str]) -> None:
-        """Record that a snapshot has restored the imported variables of `modules`, so no import may reassign them."""
+        """Record that a snapshot has restored the variables and effects of `modules`, so no import repeats them."""
         self._has_imported[task].update(modules)
+        for name in self._has_imported[task] & self._effects.keys():
+            self._done[task].update(self._effects[name].modules)
 
     def _noticing(self, named: Callable[..., list[str]], function: Callable[..., T]) -> Callable[..., T]:
         """Wrap the import function `function`. `named` maps its arguments to the modules that it may load."""
@@ -135,8 +155,12 @@ class LateImports:
                 if self.repeats_names and is_module and is_of_program(frame.f_globals.get("__name__")):
                     self._note_statement(frame, named(*arguments, **keywords), *arguments[3:4])
                 return found
-            if not (self._effects or keywords or any(arguments[3:5])) and arguments[0] in sys.modules:
+            is_plain = not (self._effects or keywords or any(arguments[3:5]))
+            if is_plain and arguments[0] in self._known and arguments[0] in sys.modules:
                 return function(*arguments)  # a fast path, since pickle makes such a call for each class
+            takes_turns = getattr(self._of_thread, "takes_turns", False)
+            if not takes_turns and threading.current_thread().name.startswith("taskgraph-"):
+                return function(*arguments, **keywords)
             names, number = named(*arguments, **keywords), len(sys.modules)
             self._of_thread.imports = True
             before = None
@@ -147,8 +171,8 @@ class LateImports:
                     return function(*arguments, **keywords)
             finally:
                 try:
-                    if len(sys.modules) != number:
-                        self._record_import(self._private.contents() if before is None else before)
+                    if len(sys.modules) != number or any(map(self._is_unrecorded, names)):
+                        self._record_import(self._private.contents() if before is None else before, takes_turns)
                     elif before is not None and not _is_by_program(*arguments[1:2]):
                         self._tried.update(names)
                 finally:
@@ -158,6 +182,10 @@ class LateImports:
                     self._repeat_imports(name)
 
         return import_
+
+    def _is_unrecorded(self, name: str) -> bool:
+        """Return whether `name` is a library that was loaded without a record, as by a thread of the engine."""
+        return name not in self._known and name in sys.modules and not is_of_program(name)
 
     @contextmanager
     def _without_comm(self) -> Iterator[None]:
@@ -250,8 +278,11 @@ class LateImports:
                     "each task calls"
                 )
 
-    def _record_import(self, before: Mapping[str, Any]) -> None:
-        """Register the newly imported modules and record their effects, given the contents `before` the import."""
+    def _record_import(self, before: Mapping[str, Any], takes_turns: bool) -> None:
+        """Register the newly imported modules and record their effects, given the contents `before` the import.
+
+        `takes_turns` says whether this thread takes turns with the tasks, so that none of them has run meanwhile.
+        """
         load_adapters()
         new = [name for name in list(sys.modules) if name not in self._known]
         self._known.update(new)
@@ -259,22 +290,37 @@ class LateImports:
         self.after_import()
         own = [name for name in new if is_of_program(name)]
         effects = self._private.changed_since(before)
-        self._libraries.add_imported(new, effects)
+        self._libraries.add_imported(new, effects if takes_turns else self._libraries.set_up_by(new, effects, before))
         if not own:
             return
-        self._done[self._private.runs].append(effects)
-        for name in own:
-            self.names.append(name)
-            self._effects[name] = effects
+        of_program = () if takes_turns else self._private.of_program()
+        is_doubtful = any(one.path in effects and one.value in self._private for one in of_program)
+        self.names += own
+        self._effects |= dict.fromkeys(own, found := _Effects(own, effects, is_doubtful))
         self._share_modules(own)
+        self._enter(found)
+
+    def _enter(self, effects: _Effects) -> None:
+        """Note that the running task has the modules of `effects`, and give it the earlier ones that they import."""
+        self._done[self._private.runs].update(effects.modules)
+        for module in effects.modules:
+            for one in module.rpartition(".")[0], *self._imports[module]:
+                if isinstance(one, str):
+                    self._repeat_effects(one)
 
     def _repeat_effects(self, name: str) -> None:
         """Repeat the recorded effects of importing the module `name` for the running task, once per task."""
-        effects, done = self._effects.get(name), self._done[self._private.runs]
-        if effects is None or any(one is effects for one in done):
+        effects = self._effects.get(name)
+        if effects is None or name in self._done[self._private.runs]:
             return
-        done.append(effects)
-        for path, (before, after) in effects.items():
+        if effects.is_doubtful:
+            raise UsageError(
+                f"global variables changed while another thread was importing {name}, and either the import or the "
+                f"task may have changed them. {_ONCE}: import it at the top of the script, or in the function's own "
+                "thread"
+            )
+        self._enter(effects)
+        for path, (before, after) in effects.changes.items():
             self._private.repeat(path, before, after)
 
 

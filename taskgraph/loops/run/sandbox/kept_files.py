@@ -296,5 +296,5 @@ def _removals() -> set[Any]:
 
 def loggers() -> list[logging.Logger]:
     """Return all loggers."""
-    named = logging.Logger.manager.loggerDict.values()
+    named = logging.Logger.manager.loggerDict.copy().values()  # another thread may create one
     return [logging.getLogger(), *(one for one in named if isinstance(one, logging.Logger))]

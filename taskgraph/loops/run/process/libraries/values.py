@@ -4,7 +4,7 @@
 variables that a library's own functions change turn out to belong to the process. All tasks share them from then on:
 
 Rule 1: a variable is shared if an import changes it, as with a table of file formats. Python imports a module only once
-for all tasks.
+for all tasks. See `LibraryValues.set_up_by` for an import in another thread.
 
 Rule 2: a variable is shared if its new value cannot be pickled, as with a connection. The user gets a warning. The
 setup flags of the same module, such as ``_initialized``, become shared too, so that they stay consistent with the
@@ -20,7 +20,7 @@ import re
 import threading
 import types
 import weakref
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -79,6 +79,17 @@ class LibraryValues:
                 self._add(found)
         self._statics.begin()
         self._statics.add_loaded()
+
+    def set_up_by(self, modules: Iterable[str], changed: Iterable[str], changed_before: Container[str]) -> list[str]:
+        """Return the paths to which rule 1 applies, among those that `changed` while another thread imported `modules`.
+
+        The running task may have made any of these changes, and its state must not become shared. So a variable counts
+        only if it is a container in the package of a new module, and the task has not changed it before.
+        """
+        packages = {name.partition(".")[0] for name in modules}
+        fresh = [path for path in changed if path in self._homes and path not in changed_before]
+        tables = [path for path in fresh if isinstance(self._private.objects[path], Collection)]
+        return [path for path in tables if self._homes[path].partition(".")[0] in packages]
 
     @property
     def loaded(self) -> tuple[str, ...]:
