@@ -154,6 +154,7 @@ soak-test: build $(VENV)/.torch
 kills-test: build $(VENV)/.torch
 	python -m tests.kills --programs 2000 --placements 4
 	python -m tests.kills --kills 400
+	python -m tests.kills --kills 60 --races
 	python -m tests.kills --spares 200
 	python -m tests.kills --files 200
 	python -m tests.kills --kills 40 --large --limit 400

@@ -5,6 +5,7 @@
     python -m tests.kills --programs 2000         without failures, each on several placements
     python -m tests.kills --kills 400             with kills; fails if a path of the engine is never taken
     python -m tests.kills --kills 40 --large      20 to 200 MiB on a rank, and the real limits
+    python -m tests.kills --kills 60 --races      beside a thread that imports modules and creates loggers
     python -m tests.kills --spares 200            with kills while tasks move to idle ranks
     python -m tests.kills --files 200             with files, and kills, stops and crashes
     python -m tests.kills --kills 1 --first 17    one seed again
@@ -35,6 +36,7 @@ def parse():
     add("--placements", type=int, default=2, help="on how many placements each of them runs")
     add("--kills", type=int, default=0, help="the least number of programs with kills")
     add("--large", action="store_true", help="give these real sizes and limits")
+    add("--races", action="store_true", help="give each rank a busy thread, and switch threads often")
     add("--spares", type=int, default=0, help="the least number of programs with kills during moves")
     add("--files", type=int, default=0, help="the least number of programs that write files")
     add("--first", type=int, default=0, help="the first seed")
@@ -74,6 +76,8 @@ def drawn(options):
     while missing > 0:
         launch = plans.with_files(seed := next(seeds))
         launches[f"files-{seed}"], missing = launch, missing - len(launch.jobs)
+    if options.races:
+        return {name: replace(one, limits=one.limits | {"RACES": 1}) for name, one in launches.items()}
     return launches
 
 

@@ -4,10 +4,12 @@ Each job runs in a directory that is named after its number. There each process 
 job, the paths that it takes, the unused shared memory of its host, the status, and the digests of the results.
 """
 
+import logging
 import os
 import pickle
 import signal
 import sys
+import threading
 import time
 from contextlib import ExitStack, chdir, suppress
 from functools import partial
@@ -127,11 +129,23 @@ def run(number, job):
         return (as_graph if job.kind == "graph" else as_loop).run(job, **options)
 
 
+def import_modules():
+    """Do in the background what lazy imports of libraries do."""
+    for number in range(3000):
+        sys.modules.pop("colorsys", None)
+        logging.getLogger(f"lazy.{number // 2}")
+        __import__("colorsys")
+        time.sleep(0.01)
+
+
 def main():
     jobs = pickle.loads(Path(sys.argv[1]).read_bytes())
     flows = [flow for job in jobs.values() for program in job.programs for flow in program.flows]
     for library in sorted(values.OF_LIBRARIES.keys() & {flow.value for flow in flows}):
         import_module(library)
+    if "RACES" in os.environ:
+        sys.setswitchinterval(1e-5)
+        threading.Thread(target=import_modules, daemon=True).start()
     for number, job in jobs.items():
         with chdir(str(number)):
             NOTES.append(os.open(f"notes.{WORLD_RANK}", os.O_WRONLY | os.O_CREAT | os.O_APPEND))
