@@ -55,7 +55,7 @@ def test_a_program_that_was_interrupted_goes_on(tmp_path):
         tg.run(two_loops, args=(tmp_path,), tasks=2, progress="off", rehearse=1, **kept)
     assert (tmp_path / "log1").read_text() != log
     end_program()
-    with pytest.raises(tg.UsageError, match=r"inputs\['rate'\] is 2.0 and was 1.0"):
+    with pytest.raises(tg.UsageError, match=r"rate is 2.0 and was 1.0"):
         tg.run(two_loops, args=(tmp_path, 2.0), progress="off", **kept)
     assert tg.run(two_loops, args=(tmp_path,), progress="off", **kept) == whole, "on as many tasks as before"
     assert (tmp_path / "log1").read_text() == log
@@ -301,9 +301,10 @@ STOPPED = """
 
 @pytest.mark.soak
 def test_under_mpi_a_signal_stops_the_program_at_the_next_step(mpirun, tmp_path):
-    stopped = mpirun.run(STOPPED, ranks=3, ulfm=True, cwd=tmp_path)
+    (script := tmp_path / "driver.py").write_text(textwrap.dedent(STOPPED))  # both runs need the same command
+    stopped = mpirun.run(script, ranks=3, ulfm=True, cwd=tmp_path)
     assert stopped.status == 75, stopped
-    again = mpirun.run(STOPPED, ranks=2, ulfm=True, cwd=tmp_path)
+    again = mpirun.run(script, ranks=2, ulfm=True, cwd=tmp_path)
     assert again.stdout.split() == [str(sum(3 * (step * 0.1) for step in range(600))), "3"], again
     assert [line.split()[0] for line in (tmp_path / "log1").read_text().splitlines()] == [str(n) for n in range(600)]
     assert (tmp_path / "calls1").read_text().split() == [str(n) for n in range(600)]
