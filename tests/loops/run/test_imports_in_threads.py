@@ -31,6 +31,7 @@ LIBRARY = {
     "gates.py": "from threading import Event\nbegan, may_end = Event(), Event()",
     "unrelated.py": "import gates\ngates.began.set()\nassert gates.may_end.wait(30)",
     "tally/plugin.py": "import tally, unrelated\ntally.register('png')",
+    "addon.py": "import unrelated\nfrom tally import register\nregister('png')",
     "tally-1.0.dist-info/RECORD": "",
 }
 
@@ -53,7 +54,7 @@ COUNTS_DURING_AN_IMPORT = """
             else:
                 calls = count()
             comm.barrier()
-        return comm.gather((calls, module != "tally.plugin" or tally.read("png")))
+        return comm.gather((calls, module == "unrelated" or tally.read("png")))
 
     print(tg.run(main, args=tuple(sys.argv[1:]), tasks=2))
 """
@@ -174,6 +175,7 @@ def output_of(tmp_path):
         "loader unrelated append 0",
         "loader tally.plugin count 0",
         "loader tally.plugin append 2",
+        "loader addon append 2",
     ],
 )
 def test_the_state_of_a_library_stays_with_its_task_and_a_plugin_serves_all(output_of, case):

@@ -150,6 +150,7 @@ class LateImports:
         def import_(*arguments: Any, **keywords: Any) -> T:
             if getattr(self._of_thread, "imports", False):  # a nested import: the outermost one records the effects
                 found = function(*arguments, **keywords)
+                self._of_thread.nested.update(arguments[:1])
                 frame = sys._getframe(1)
                 is_module = frame.f_code.co_name == "<module>"
                 if self.repeats_names and is_module and is_of_program(frame.f_globals.get("__name__")):
@@ -162,7 +163,7 @@ class LateImports:
             if not takes_turns and threading.current_thread().name.startswith("taskgraph-"):
                 return function(*arguments, **keywords)
             names, number = named(*arguments, **keywords), len(sys.modules)
-            self._of_thread.imports = True
+            self._of_thread.imports, self._of_thread.nested = True, set()
             before = None
             try:
                 if any(_may_be_new(name) and name not in self._tried for name in names):
@@ -290,7 +291,8 @@ class LateImports:
         self.after_import()
         own = [name for name in new if is_of_program(name)]
         effects = self._private.changed_since(before)
-        self._libraries.add_imported(new, effects if takes_turns else self._libraries.set_up_by(new, effects, before))
+        tables = effects if takes_turns else self._libraries.set_up_by([*new, *self._of_thread.nested], effects, before)
+        self._libraries.add_imported(new, tables)
         if not own:
             return
         of_program = () if takes_turns else self._private.of_program()

@@ -84,7 +84,7 @@ class LibraryValues:
         """Return the paths to which rule 1 applies, among those that `changed` while another thread imported `modules`.
 
         The running task may have made any of these changes, and its state must not become shared. So a variable counts
-        only if it is a container in the package of a new module, and the task has not changed it before.
+        only if it is a container in the package of one of `modules`, and the task has not changed it before.
         """
         packages = {name.partition(".")[0] for name in modules}
         fresh = [path for path in changed if path in self._homes and path not in changed_before]
