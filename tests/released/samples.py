@@ -95,7 +95,7 @@ def _pack(release: str, program: str, directory: Path) -> None:
 
 def _to_resume(program: str) -> dict[str, str]:
     """Return the variables that continue a stopped run. Tasks read ``STOP_AT``, so it belongs to their computation."""
-    if program == "graph_settled":  # it repeats the epoch of its stop
+    if program in ("graph_settled", *WITH_JOURNAL):  # it repeats the epoch of its stop, or had ``DIE_AT``
         return {"TASKGRAPH_RESUME": "changed"}
     return {} if program.startswith("pooled") else {"STOP_AT": "11" if program == "graph" else "5"}
 
@@ -114,7 +114,7 @@ def write(release: str, program: str) -> dict[str, object]:
         else:
             run(stopped, program, (), STOP_AT="5", **accepted)
         if program in WITH_JOURNAL:  # so that the files are ahead of the checkpoint
-            run(stopped, program, DIE_AT="8")
+            run(stopped, program, DIE_AT="8", TASKGRAPH_RESUME="changed")
         _pack(release, program, stopped)
         unpack(release, program, resumed)
         environ = _to_resume(program)
