@@ -12,7 +12,6 @@ import json
 import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import timedelta
 from enum import Enum
 from pathlib import Path
@@ -20,6 +19,7 @@ from typing import Annotated, Any, Literal, NamedTuple, TypeAlias, get_args, get
 
 from taskgraph import option_values as takes
 from taskgraph.core.program_needs import OF_GRAPHS, OF_RUN, OF_STEPS, ProgramNeeds
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import UsageError
 
 Placement = Literal["buddy", "dedicated"]

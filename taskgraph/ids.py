@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Literal, NamedTuple, TypeAlias
+
+from taskgraph.data_classes import dataclass
 
 Rank: TypeAlias = int
 """Number of an MPI process in the job, 0..N-1."""

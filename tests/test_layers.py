@@ -26,6 +26,7 @@ BATCH = ROOT / "tests" / "programs" / "batch"
 LAYERS = (
     (
         "config",
+        "data_classes",
         "errors",
         "garbage",
         "ids",

@@ -6,11 +6,11 @@ import logging
 import os
 import socket
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Protocol
 
 from taskgraph.core.protocol.strength import is_same_host
 from taskgraph.core.system.addresses import own_addresses
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import UsageError
 
 log = logging.getLogger(__name__)

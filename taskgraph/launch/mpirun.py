@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from pathlib import Path
 
 from taskgraph.core.system import ulfm_settings
@@ -18,6 +18,7 @@ from taskgraph.core.system.mpi_settings import MCA, ULFM_SETTINGS, effective, si
 from taskgraph.core.system.mpi_version import Mpi, built_with
 from taskgraph.core.system.network import BTL
 from taskgraph.core.system.thread_variables import SUPPLIED
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import UsageError
 
 _NAMES = ("mpirun", "mpiexec", "mpirun.openmpi", "mpiexec.hydra", "mpirun.mpich", "mpiexec.mpich", "mpirun.intel")

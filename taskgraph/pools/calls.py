@@ -5,13 +5,14 @@ from __future__ import annotations
 import pickle
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from functools import partial
 from types import ModuleType
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import xxhash
 
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import UsageError
 from taskgraph.pools import pickling
 from taskgraph.pools.awaited import awaited

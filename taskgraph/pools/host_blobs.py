@@ -13,7 +13,6 @@ import shutil
 import weakref
 from collections import defaultdict
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +21,7 @@ import xxhash
 
 from taskgraph.core.system.memory_file import memory_file
 from taskgraph.core.system.origin import own_work
+from taskgraph.data_classes import dataclass
 from taskgraph.pools.messages import PackedCall
 
 SHARED_BYTES = 4 << 20

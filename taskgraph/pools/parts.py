@@ -11,7 +11,7 @@ import enum
 import numbers
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from functools import lru_cache
 from pathlib import PurePath
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
@@ -20,6 +20,7 @@ from typing import Any
 import numpy as np
 
 from taskgraph.core.system.origin import is_of_program
+from taskgraph.data_classes import dataclass
 from taskgraph.pools.messages import Traits, Variable
 from taskgraph.pools.pickling import CallContents, CallPickler, is_importable
 

@@ -6,10 +6,10 @@ import logging
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
+from taskgraph.data_classes import dataclass
 from taskgraph.graph.generators import JobKey
 from taskgraph.pools import places
 from taskgraph.pools.calls import CallOrigin, CallSeries, Submission, digest_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from taskgraph import thresholds
 from taskgraph.config import Config
@@ -17,6 +17,7 @@ from taskgraph.core.protocol.history import History
 from taskgraph.core.protocol.inventory import NO_END
 from taskgraph.core.protocol.job_facts import NO_FACTS, JobFacts
 from taskgraph.core.protocol.numerics import Numerics
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import CheckpointDamaged, CheckpointError, CheckpointTooNew
 from taskgraph.ids import Epoch
 

@@ -7,7 +7,6 @@ can build any more.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from pathlib import Path
 
 import xxhash
@@ -18,6 +17,7 @@ from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.snapshots.slot_file import Form
 from taskgraph.core.system.files import write_atomically
 from taskgraph.core.tasks.on_commit import CALLS
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import TaskId
 
 

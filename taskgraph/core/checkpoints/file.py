@@ -22,7 +22,7 @@ import itertools
 import json
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -45,6 +45,7 @@ from taskgraph.core.checkpoints.values import dtype_of
 from taskgraph.core.protocol.older_jobs import filled_head
 from taskgraph.core.tasks.in_flight import without_calls
 from taskgraph.core.tasks.on_commit import CALLS
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import CheckpointDamaged
 from taskgraph.ids import Epoch, Generation, TaskId
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any
 
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import CheckpointError, UsageError
 from taskgraph.texts import without_login
 

@@ -12,7 +12,7 @@ import time
 from array import array
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, fields
+from dataclasses import fields
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -23,6 +23,7 @@ from taskgraph.core.system.host_directory import machine
 from taskgraph.core.system.launcher import detect
 from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.core.system.survival import has_ulfm
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.ids import Host, Rank
 from taskgraph.texts import recorded, shown_change

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from pathlib import Path
 
 from taskgraph.config import Config
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.crowds import operation_s
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import UsageError
 
 

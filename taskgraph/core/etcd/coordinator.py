@@ -7,8 +7,9 @@ still holds the id of this attempt, so a rank of an earlier one cannot change an
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Protocol
+
+from taskgraph.data_classes import dataclass
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -30,6 +30,7 @@ from taskgraph.core.system.addresses import connect_to_socket, endpoint
 from taskgraph.core.system.files import open_private
 from taskgraph.core.system.launcher import LAUNCHERS_OWN
 from taskgraph.core.system.processes import Process, alive, kill, tied, unbound
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import CoordinatorError, UsageError
 
 if TYPE_CHECKING:

@@ -10,9 +10,10 @@ import datetime as dt
 import ipaddress
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+from taskgraph.data_classes import dataclass
 
 if TYPE_CHECKING:
     import ssl

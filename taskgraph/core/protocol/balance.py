@@ -17,7 +17,6 @@ import math
 import struct
 from array import array
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 from enum import Enum, auto
 
 import numpy as np
@@ -25,6 +24,7 @@ import numpy as np
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.slowness import Seconds, Slowness
 from taskgraph.core.protocol.weights import even_out, heaviest_load, loads, onto_idle
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Epoch, Rank, TaskId
 
 SAMPLE_S = 0.2

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from itertools import accumulate, chain, islice
 from operator import sub
 
@@ -21,6 +21,7 @@ from taskgraph.core.protocol.placement import Layout
 from taskgraph.core.protocol.reasons import Reason, ReplayRun, Retry, reason_from_json, reason_to_json
 from taskgraph.core.protocol.strides import Repeat
 from taskgraph.core.protocol.task_ranges import counted, runs, spread, tasks_of, to_ranges
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Epoch, Generation, Host, Rank, TaskId
 
 

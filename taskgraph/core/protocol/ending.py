@@ -6,10 +6,11 @@ The first `Ending` that is written to that key ends the job on every rank, so al
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.decision import Decision
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Epoch, Rank, TaskId
 
 STOPPED_EARLY = 75

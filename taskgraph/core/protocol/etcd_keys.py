@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from enum import Enum
 from typing import TypeAlias
 
@@ -21,6 +20,7 @@ from taskgraph.core.protocol.memory import Footprint
 from taskgraph.core.protocol.reasons import Reason, decode_reason, encode_reason
 from taskgraph.core.protocol.stopping import StopRequested
 from taskgraph.core.protocol.tombstone import Evidence, Tombstone
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Epoch, Generation, Host, Rank
 
 

@@ -33,7 +33,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from enum import Enum, auto
 from itertools import islice
 from operator import indexOf
@@ -51,6 +51,7 @@ from taskgraph.core.protocol.memory import Footprint
 from taskgraph.core.protocol.reasons import Reason
 from taskgraph.core.protocol.resume import decide, furthest
 from taskgraph.core.protocol.tombstone import CallsDone, Evidence, RunningCode, Tombstone
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Epoch, Generation, Host, Rank, SidecarId
 
 

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from typing import Any, NamedTuple
+
+from taskgraph.data_classes import dataclass
 
 MIXED = "its work before an edit"
 """Releases that resumed across an edit by default have put this into `JobNote.incomparable`."""

@@ -10,8 +10,9 @@ before the loop, relaunches and slower steps.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import field
 
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Rank
 
 WINDOW_S = 30.0

@@ -15,7 +15,7 @@ import json
 import zlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from typing import NamedTuple
 
 from taskgraph import thresholds
@@ -23,6 +23,7 @@ from taskgraph.config import SnapshotPlace
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.snapshot_plan import FEW_SLOTS, ON_DISK, SLOTS
 from taskgraph.core.protocol.task_ranges import counted, runs, spread
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Host, Rank
 from taskgraph.spelling import size
 

@@ -8,8 +8,9 @@ settings, and suggests how to make them equal.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Literal
+
+from taskgraph.data_classes import dataclass
 
 
 @dataclass(frozen=True, slots=True)

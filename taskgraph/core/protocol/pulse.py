@@ -6,11 +6,10 @@ relaunch on more ranks is worthwhile.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from taskgraph.core.program_needs import OF_GRAPHS, ProgramNeeds
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.lost_time import Ledger
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Host
 
 

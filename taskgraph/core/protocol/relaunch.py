@@ -27,13 +27,14 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import pairwise
 from typing import TypeAlias
 
 from taskgraph.core.protocol.attempts import ATTEMPTS
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.host_failure import HostFailure
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Epoch, TaskId
 
 FRUITLESS = 3

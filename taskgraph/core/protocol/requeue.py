@@ -12,7 +12,8 @@ https://github.com/SchedMD/slurm/blob/slurm-22-05-8-1/src/slurmd/slurmstepd/req.
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+
+from taskgraph.data_classes import dataclass
 
 MOST_RESTARTS = 20
 """A job that has been restarted this many times, for whatever reason, is not requeued."""

@@ -14,13 +14,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
 
 from taskgraph.core.protocol.attempts import GENERATIONS, first_generation, generations_before
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.inventory import NO_END
 from taskgraph.core.protocol.placement import assign
 from taskgraph.core.protocol.resume_after_relaunch import InheritedSnapshots, Pairs, first_decision_after_relaunch
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Epoch, Generation, Host, TaskId
 
 

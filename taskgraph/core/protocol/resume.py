@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Mapping, Set
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from functools import partial
 from itertools import pairwise
 
@@ -41,6 +41,7 @@ from taskgraph.core.protocol.snapshot_plan import ON_DISK
 from taskgraph.core.protocol.strides import Repeat, known_committed
 from taskgraph.core.protocol.task_ranges import spread, tasks_of, to_ranges
 from taskgraph.core.protocol.tombstone import CallsDone
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Epoch, Host, Rank, TaskId
 
 

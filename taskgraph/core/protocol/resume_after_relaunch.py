@@ -13,13 +13,14 @@ The decisions of those attempts are not available, so the history has to be reco
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from taskgraph.core.protocol.attempts import first_generation
 from taskgraph.core.protocol.decision import Decision, initial_decision
 from taskgraph.core.protocol.inventory import CommitPoint, HostInventory, SnapshotRange
 from taskgraph.core.protocol.placement import Layout
 from taskgraph.core.protocol.resume import resume
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Epoch, Generation, Host, Rank, TaskId
 
 Pairs = tuple[tuple[Generation, Epoch], ...]

@@ -17,11 +17,11 @@ Each run keeps a *heartbeat* file in the store, and rewrites it periodically for
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from enum import Enum, auto
 
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.attempts import are_of_one_run
+from taskgraph.data_classes import dataclass
 
 BEAT_S = 1.0
 """The time between two changes of a heartbeat, in seconds."""

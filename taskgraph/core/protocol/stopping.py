@@ -20,13 +20,13 @@ from __future__ import annotations
 import math
 import signal
 from collections.abc import Callable
-from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple, TypeAlias
 
 from taskgraph.core.program_needs import OF_GRAPHS, ProgramNeeds
 from taskgraph.core.protocol.checkpoints import Name
 from taskgraph.core.protocol.ending import STOPPED_EARLY, Ending
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Epoch, Rank
 
 WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)

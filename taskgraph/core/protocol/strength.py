@@ -19,10 +19,10 @@ import heapq
 import itertools
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
 
 from taskgraph.core.protocol.placement import without_node
 from taskgraph.core.protocol.pulse import Pulse
+from taskgraph.data_classes import dataclass
 
 SUSPECT = 3
 """The number of deaths on a host after which it is replaced by a spare host."""

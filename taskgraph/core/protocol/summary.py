@@ -8,11 +8,12 @@ the whole state for that would be slow, and would need the user's classes. So a 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from typing import Any
 
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.older_jobs import filled_origin
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import CheckpointDamaged
 
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
 from enum import Enum
 from itertools import starmap
 from typing import NamedTuple, TypeAlias
 
 from taskgraph.core.protocol.task_ranges import tasks_of, to_ranges
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Epoch, Rank, TaskId
 
 STOPPED_S = 2.0

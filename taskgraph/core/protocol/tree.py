@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from taskgraph import thresholds
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Rank
 
 

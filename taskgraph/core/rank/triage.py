@@ -11,11 +11,11 @@ import logging
 import os
 import signal
 from collections.abc import Callable
-from dataclasses import dataclass
 
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.rank.error_ending import ending_of_error
 from taskgraph.core.rank.exit import exit_forked_child
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Epoch, Rank, TaskId
 
 log = logging.getLogger(__name__)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Literal, TypeAlias
+
+from taskgraph.data_classes import dataclass
 
 Verb: TypeAlias = Literal["watch", "save", "stop", "stacks"]
 

@@ -6,11 +6,12 @@ from the program, or from a file that was edited: whoever shows it has to escape
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import dataclasses
 from itertools import pairwise, takewhile
 from typing import Literal, NamedTuple, TypeAlias
 
 from taskgraph.core.protocol.pulse import JobPosition
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Host, Rank, TaskId
 
 Kind: TypeAlias = Literal["tg.steps", "tg.run", "graph"]
@@ -167,7 +168,7 @@ class TaskTime:
     seconds: float
 
 
-@dataclass(frozen=True, slots=True, order=True)
+@dataclasses.dataclass(frozen=True, slots=True, order=True)
 class Channel:
     """An edge of the graph of a graph program. A negative end is no task, but the hub of a group's collectives."""
 

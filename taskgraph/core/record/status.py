@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from taskgraph.core.record import bounds, curves
 from taskgraph.core.record.model import Channel, Curve, Event, RankRecord, TaskTime, Variable
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Generation
 
 _MAX_REASONS = 16

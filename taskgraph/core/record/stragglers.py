@@ -9,11 +9,11 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
 from statistics import median_low
 
 from taskgraph.core.record.model import RankRecord, Times
 from taskgraph.core.record.words import percent, several
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Host, Rank
 
 SLOWER = 1.15

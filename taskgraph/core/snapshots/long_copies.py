@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Any, TypeVar
 
 import numpy as np
@@ -18,6 +18,7 @@ import numpy as np
 from taskgraph import thresholds, trace
 from taskgraph.core.snapshots.slot_delta import DeltaHead
 from taskgraph.core.snapshots.snapshot_writer import Landing
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import ProtocolFault
 from taskgraph.ids import Rank
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Any
 
 import numpy as np
@@ -18,6 +18,7 @@ from taskgraph.core.tasks.context import Context
 from taskgraph.core.tasks.framework import Framework, Saved, SavedObjects, Stored, TaskAttributes, size_of_part
 from taskgraph.core.tasks.in_flight import InFlight, split_log, with_log
 from taskgraph.core.tasks.task import Task
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.spelling import size

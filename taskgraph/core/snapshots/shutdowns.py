@@ -8,9 +8,9 @@ made, and a rank that takes the task over makes it again. A rank that survives s
 from __future__ import annotations
 
 from collections.abc import Callable, Container
-from dataclasses import dataclass
 
 from taskgraph.core.protocol.inventory import NO_END
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, TaskId
 

@@ -15,7 +15,6 @@ from __future__ import annotations
 import itertools
 import weakref
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -29,6 +28,7 @@ from taskgraph.core.snapshots.slot_file import Form, SlotMemory, StoredSnapshot,
 from taskgraph.core.snapshots.slot_space import check_space, claim_space, claim_space_to_resume
 from taskgraph.core.snapshots.slots import SlotDir
 from taskgraph.core.tasks.device_memory import DeviceMemory
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 

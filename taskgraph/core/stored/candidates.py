@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.loading import pass_over, refuse_too_new
@@ -21,6 +21,7 @@ from taskgraph.core.stored.comparison import compare_options, has_usable_tasks
 from taskgraph.core.stored.rules import Reason, StartAction, StartVerdict, decide
 from taskgraph.core.stored.stored_job import StoredJob
 from taskgraph.core.stored.wording import WordedVerdict, worded
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
 from taskgraph.ids import Epoch, TaskId
 

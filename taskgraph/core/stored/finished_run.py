@@ -13,7 +13,6 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -42,6 +41,7 @@ from taskgraph.core.system.invocation import (
 )
 from taskgraph.core.system.origin import own_work
 from taskgraph.core.system.surroundings import environment_of
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import TaskId
 from taskgraph.texts import shown_change_of_words
 

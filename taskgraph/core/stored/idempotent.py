@@ -17,7 +17,7 @@ import secrets
 import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from importlib.util import find_spec
 
 from taskgraph.config import Config, variable_of
@@ -33,6 +33,7 @@ from taskgraph.core.stored.job_files import JobFiles
 from taskgraph.core.system.driver_source import arguments_of, imported_modules, shows_steps, source_of
 from taskgraph.core.system.fingerprints import MOST_HASHED, digest_of_file, fingerprints_of
 from taskgraph.core.system.invocation import without_scratch
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import CheckpointError, UsageError
 
 log = logging.getLogger(__name__)

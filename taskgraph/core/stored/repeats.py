@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 
 from taskgraph.core.checkpoints.series import StoreMark
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.stored.rules import Reason, StartVerdict
+from taskgraph.data_classes import dataclass
 
 
 @dataclass(frozen=True, slots=True)

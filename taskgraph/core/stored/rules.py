@@ -7,13 +7,14 @@ Another computation starts afresh, unless it would do so forever. In doubt, a fi
 from __future__ import annotations
 
 from collections.abc import Callable, Set
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from enum import Enum, Flag, auto
 from typing import NamedTuple, get_args
 
 from taskgraph.config import Resuming
 from taskgraph.core.stored.differences import Differences, JobPart
 from taskgraph.core.stored.stored_job import StoredJob
+from taskgraph.data_classes import dataclass
 
 
 class JobStage(Flag):

@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from functools import cached_property, partial
 from typing import NamedTuple
 
@@ -55,6 +55,7 @@ from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.fingerprints import is_still_there
 from taskgraph.core.system.host_answers import once_on_host
 from taskgraph.core.system.supervised import SupervisedAttempt
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import CheckpointDamaged, CheckpointTooNew, CheckpointUnavailable, TaskgraphError, UsageError
 from taskgraph.ids import TaskId
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.inputs import declares_inputs
 from taskgraph.core.protocol.checkpoints import Manifest
 from taskgraph.core.protocol.job_facts import COMMAND_LINE, JobFacts
 from taskgraph.core.stored.differences import Certainty, Differences, JobDifference, JobPart
+from taskgraph.data_classes import dataclass
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

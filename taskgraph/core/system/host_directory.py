@@ -10,12 +10,12 @@ import contextlib
 import os
 import shutil
 import tempfile
-from dataclasses import dataclass
 from pathlib import Path
 
 from taskgraph.core.system import user_directory
 from taskgraph.core.system.files import write_process
 from taskgraph.core.system.processes import Process
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import UsageError
 
 _ETCD_BYTES = 256 << 20  # etcd allocates its write-ahead log in steps of 64 MB, and may have two files of it

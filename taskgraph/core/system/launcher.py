@@ -12,7 +12,6 @@ import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,6 +19,7 @@ from taskgraph.config import from_environment
 from taskgraph.core.program_needs import OF_GRAPHS, ProgramNeeds
 from taskgraph.core.system.processes import Process, ancestors, children, name
 from taskgraph.core.system.survival import UCX_ADVICE, has_ulfm, survives
+from taskgraph.data_classes import dataclass
 
 log = logging.getLogger(__name__)
 

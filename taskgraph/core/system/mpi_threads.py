@@ -14,13 +14,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 
 from taskgraph.core.system.launcher import is_lone_rank
 from taskgraph.core.system.mpi_settings import effective, selects
 from taskgraph.core.system.mpi_version import Mpi
 from taskgraph.core.system.network import OF_UCT, UCT_DOMAINS, Device, forced_transport
 from taskgraph.core.system.survival import has_ulfm
+from taskgraph.data_classes import dataclass
 
 
 @dataclass(frozen=True, slots=True)

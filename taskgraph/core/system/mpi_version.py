@@ -17,12 +17,12 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
 from taskgraph._native import transport
 from taskgraph.core.system.old_packages import require_major
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import MpiMismatch, UsageError
 
 RECORD = Path(__file__).parents[2] / "_native" / "built_with.json"

@@ -14,13 +14,13 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
 from taskgraph.core.system.addresses import takes_connection
 from taskgraph.core.system.mpi_version import Mpi
 from taskgraph.core.system.processes import Process, all_processes, blocked, environment_of
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import UsageError
 
 _ASK_S = 30.0

@@ -17,7 +17,7 @@ import json
 import re
 import time
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Self
 
@@ -33,6 +33,7 @@ from taskgraph.core.system.host_directory import machine, remove_private
 from taskgraph.core.system.mpi_files import LeftFile
 from taskgraph.core.system.processes import Process, alive
 from taskgraph.core.system.user_directory import check_private
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Host, Rank
 

@@ -11,7 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from os import environ
 from typing import get_args
@@ -37,6 +37,7 @@ from taskgraph.core.watch.outlet import Outlet
 from taskgraph.core.watch.places import HOST, open_live_place
 from taskgraph.core.watch.record_place import RecordPlace
 from taskgraph.core.watch.sampler import Sampler
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import TaskgraphError
 from taskgraph.ids import Epoch
 from taskgraph.texts import shown_words

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from dataclasses import dataclass
 
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.tombstone import Evidence, Tombstone
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Epoch, Rank
 
 log = logging.getLogger(__name__)

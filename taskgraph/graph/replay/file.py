@@ -6,12 +6,13 @@ import json
 import os
 import zipfile
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import IO
 
 from taskgraph.core.checkpoints.store_files import user_name
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.numerics import Numerics
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.texts import without_login

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from typing import Any, NoReturn
 
 import numpy as np
@@ -33,6 +32,7 @@ from taskgraph.core.snapshots.shutdowns import Shutdowns
 from taskgraph.core.snapshots.snapshot_interface import NoSnapshots
 from taskgraph.core.tasks.framework import ATTRIBUTES
 from taskgraph.core.tasks.task import Task
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import UsageError
 from taskgraph.graph.replay.file import RecordedEpoch, TaskReplay
 from taskgraph.graph.replay.observed import DigestedTask, layout_of, name_of

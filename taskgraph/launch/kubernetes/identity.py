@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
 
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import UsageError
 
 PORT = 7654

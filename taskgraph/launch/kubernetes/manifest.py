@@ -5,10 +5,11 @@ from __future__ import annotations
 import base64
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Any, TypeAlias
 
 from taskgraph.core.etcd.tls import sign_for_peers
+from taskgraph.data_classes import dataclass
 from taskgraph.launch.kubernetes.identity import FIELDS, JOB_LABEL, SECRET
 from taskgraph.launch.kubernetes.link import CREDENTIALS
 from taskgraph.launch.kubernetes.spelling import literal

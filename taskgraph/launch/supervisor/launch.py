@@ -7,7 +7,7 @@ import re
 import shlex
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from functools import cached_property, partial
 
 from taskgraph.config import variable_of
@@ -23,6 +23,7 @@ from taskgraph.core.system.mpi_version import built_with
 from taskgraph.core.system.network import fast_devices, forced_transport, lost_to_ulfm
 from taskgraph.core.system.survival import ASKED, OVER_UCX, UCX_ADVICE, Survival, SurvivalChoice, choose
 from taskgraph.core.system.thread_variables import OPENMP, SUPPLIED, count_in, count_of_environment, count_of_slurm
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.launch.batch_hosts import hosts_of_environment
 from taskgraph.launch.hostfile import HostOptions

@@ -7,9 +7,10 @@ Libraries keep settings per process or per thread, and no general rule finds the
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Any
 
+from taskgraph.data_classes import dataclass
 from taskgraph.loops.variables.within_libraries.search import Scope
 
 Accessors = tuple[Callable[[], object], Callable[[Any], object]]

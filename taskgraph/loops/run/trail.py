@@ -14,9 +14,9 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from taskgraph.data_classes import dataclass
 from taskgraph.loops.resume.marks import Mark
 
 if TYPE_CHECKING:

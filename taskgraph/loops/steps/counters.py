@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from taskgraph._native.messaging.steps import Count
+from taskgraph.data_classes import dataclass
 
 STEP = "step"
 _LONGEST_NAME = 40

@@ -7,9 +7,10 @@ the step before which they meet again.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import field
 
 from taskgraph.core.protocol.pacing import Pace
+from taskgraph.data_classes import dataclass
 
 MEETING_S = 0.5
 """The time between two meetings if steps are short, in seconds. A signal may have to wait this long."""

@@ -11,10 +11,10 @@ import collections
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any
 
 from taskgraph.core.protocol.paths import differing, listed
+from taskgraph.data_classes import dataclass
 from taskgraph.state.comparing.clocks import is_name_of_time
 from taskgraph.state.finding.entries import Entry, Slot
 from taskgraph.state.objects.internals import has_own_pickle

@@ -12,7 +12,6 @@ import time
 import types
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, assert_never
 
@@ -36,6 +35,7 @@ from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.rank_status import RankStatusTable
 from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.core.tasks.framework import Stored
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.loops.definition import LoopDefinition

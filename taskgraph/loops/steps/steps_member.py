@@ -22,11 +22,11 @@ loop because of a signal.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
 from enum import Enum, auto
 
 from taskgraph.core.protocol.pacing import LossLimit, Pace
 from taskgraph.core.protocol.stopping import Stopped
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Epoch, Rank
 from taskgraph.loops.steps import steps_actions as do
 from taskgraph.loops.steps.loop_stride import Stride

@@ -14,12 +14,12 @@ import sys
 import types
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
 
 from taskgraph.core.system.origin import is_of_library, is_of_program
 from taskgraph.core.tasks.pickled_names import is_at_module_level
+from taskgraph.data_classes import dataclass
 from taskgraph.state.cpython.flow import code_within
 from taskgraph.state.cpython.names import attributes_assigned
 from taskgraph.state.finding.entries import Slot, is_ours

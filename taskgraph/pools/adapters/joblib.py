@@ -5,13 +5,14 @@ from __future__ import annotations
 import sys
 import threading
 import traceback
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from joblib._parallel_backends import FallbackToBackend, ParallelBackendBase, ThreadingBackend
 
 from taskgraph.core.system.origin import is_of_program
+from taskgraph.data_classes import dataclass
 from taskgraph.pools.adapters.sklearn import is_same_wrapper, keeps_arguments, without_unused_context
 from taskgraph.pools.calls import CallSeries
 from taskgraph.pools.executor import PoolExecutor

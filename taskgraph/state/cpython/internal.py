@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import platform
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import cached_property
 
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import UsageError
 
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Any, NamedTuple
+
+from taskgraph.data_classes import dataclass
 
 EPOCHS, CALLS, COMMITTED = range(3)
 Turns = tuple[int, ...]

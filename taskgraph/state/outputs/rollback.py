@@ -15,13 +15,14 @@ import os
 import shutil
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from taskgraph.core.system.file_clock import wait_until_distinct
 from taskgraph.core.system.fingerprints import Stamp, stamp_of
 from taskgraph.core.system.invocation import shown
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import TaskId
 from taskgraph.state.outputs.emptied import Emptied, size_of
 from taskgraph.state.outputs.locks import opened

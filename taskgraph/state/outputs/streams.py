@@ -7,9 +7,9 @@ import io
 import os
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any, Protocol
 
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import TaskId
 from taskgraph.state.registry import patches
 from taskgraph.state.registry.patches import When

@@ -12,7 +12,6 @@ import inspect
 import re
 import sys
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, Self, TypeVar
@@ -21,6 +20,7 @@ import numpy as np
 
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import imported
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import UsageError
 from taskgraph.state.finding.digest import fingerprint
 from taskgraph.state.objects.kinds import SCRATCH

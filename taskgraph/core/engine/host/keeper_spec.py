@@ -6,7 +6,6 @@ import hashlib
 import os
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Literal
 
 from taskgraph.config import Placement
@@ -14,6 +13,7 @@ from taskgraph.core.program_needs import OF_GRAPHS, ProgramNeeds
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.system.processes import Process
 from taskgraph.core.system.supervised import SupervisedAttempt
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Host, Rank
 
 EtcdPart = Literal["none", "serve", "stand by", "elsewhere"]

@@ -6,7 +6,6 @@ Keepers and the supervisor use this module too, so it must not import NumPy.
 from __future__ import annotations
 
 from contextlib import closing, suppress
-from dataclasses import dataclass
 
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.attempts import first_generation
@@ -19,6 +18,7 @@ from taskgraph.core.snapshots.slots import SlotDir
 from taskgraph.core.system.files import write_atomically
 from taskgraph.core.system.host_directory import HostDir
 from taskgraph.core.system.rank_status import RankStatusTable
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import Epoch, Host
 
 PREPARE_RESCUE_S = 3.0

@@ -10,13 +10,13 @@ import contextlib
 import json
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 from taskgraph.core.system.files import write_process
 from taskgraph.core.system.host_directory import HostDir
 from taskgraph.core.system.mpi_files import LeftFile
 from taskgraph.core.system.processes import Process
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import UsageError
 
 _LEFT = ".left"

@@ -13,12 +13,12 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 
 from taskgraph.core.engine.host.roster import RosterEntry
 from taskgraph.core.protocol.tombstone import STOPPED_S, Evidence
 from taskgraph.core.system.process_handle import ProcessExit, ProcessHandle, killed_for_memory
 from taskgraph.core.system.processes import Condition, Process, clock_of_machine, condition
+from taskgraph.data_classes import dataclass
 
 JUMP_S = 1.0
 """If this many seconds pass between two checks, we assume that the keeper itself was suspended."""

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.outage import gives_up
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.rank_status import OVER, RankStatusTable
+from taskgraph.data_classes import dataclass
 
 log = shared_logger(__name__, among_hosts=False)
 

@@ -13,7 +13,7 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import Future
-from dataclasses import dataclass, field
+from dataclasses import field
 from enum import Enum, auto
 from typing import TypeAlias
 
@@ -23,6 +23,7 @@ from taskgraph.core.protocol import etcd_keys
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.etcd_keys import STATUS
 from taskgraph.core.system.rank_status import OVER, RankStatusTable
+from taskgraph.data_classes import dataclass
 from taskgraph.errors import CoordinatorError, CoordinatorUnreachable, RunWiped
 from taskgraph.ids import Host, SidecarId
 

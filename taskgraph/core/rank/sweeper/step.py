@@ -14,7 +14,7 @@ import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from pathlib import Path
 
 from taskgraph.core.checkpoints.series import StoreMark
@@ -23,6 +23,7 @@ from taskgraph.core.system import slurm
 from taskgraph.core.system.child_usage import CHILD_USAGE
 from taskgraph.core.system.launcher import LAUNCHERS_OWN
 from taskgraph.core.system.processes import Process, children, kill, print_for, unbound
+from taskgraph.data_classes import dataclass
 from taskgraph.notices import notice
 
 READY = "taskgraph's sweeper runs"

@@ -12,11 +12,11 @@ import threading
 import types
 from collections import defaultdict
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from taskgraph.core.system.origin import is_of_program, possible_modules
+from taskgraph.data_classes import dataclass
 from taskgraph.ids import TaskId
 from taskgraph.loops.run.process.private import PrivateValues
 from taskgraph.state.registry import patches
