@@ -12,7 +12,7 @@ import shutil
 import socket
 import stat
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from taskgraph.core.system.memory_maps import memory_maps
@@ -112,11 +112,15 @@ def remove_own_segments(environ: Mapping[str, str]) -> None:
             os.unlink(path)
 
 
-def unused_segments() -> frozenset[LeftFile]:
-    """Return this user's shared-memory files of MPI that no process has mapped. Their job has ended or is starting."""
-    found = mpi_files({}, [f"{place}/{name}" for place in ("/dev/shm", "/tmp") for name in os.listdir(place)])
+def unused_segments(is_wanted: Callable[[LeftFile], bool]) -> list[LeftFile]:
+    """Return this user's shared-memory files of MPI that no process has mapped. Their job has ended or is starting.
+
+    Reading the maps of all processes is slow, so that happens only if some file `is_wanted`.
+    """
+    paths = [f"{place}/{name}" for place in ("/dev/shm", "/tmp") for name in os.listdir(place)]
+    found = list(filter(is_wanted, mpi_files({}, paths)))
     used = {path for process in all_processes() for path in mapped_files(process)} if found else frozenset()
-    return frozenset(file for file in found if file.path not in used)
+    return [file for file in found if file.path not in used]
 
 
 def is_lone_segment(name: str) -> bool:
@@ -135,10 +139,15 @@ def remove_lone_segments(older_s: float = 60.0) -> None:
     older_s
         The minimum age of a file to remove, in seconds.
     """
-    for file in unused_segments():
+
+    def is_old_and_lone(file: LeftFile) -> bool:
         with contextlib.suppress(OSError):  # already removed
-            if is_lone_segment(os.path.basename(file.path)) and time.time() - os.lstat(file.path).st_mtime >= older_s:
-                file.remove()
+            name = os.path.basename(file.path)
+            return is_lone_segment(name) and time.time() - os.lstat(file.path).st_mtime >= older_s
+        return False
+
+    for file in unused_segments(is_old_and_lone):
+        file.remove()
 
 
 def lone_sessions(temporary: str) -> str:

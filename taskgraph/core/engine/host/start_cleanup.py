@@ -137,7 +137,7 @@ def _files_of(note: Path) -> set[LeftFile] | None:
     if noted_machine != machine() or any(process is not None and alive(process) for process in processes):
         return None
     noted = note.lstat().st_mtime
-    made = {file for file in unused_segments() if noted <= _changed_at(file) <= noted + _START_S}
+    made = set(unused_segments(lambda file: noted <= _changed_at(file) <= noted + _START_S))
     return {LeftFile(*fields) for fields in files} | made
 
 
