@@ -25,7 +25,7 @@ def _dataclass(
     if cls is None:
         return partial(_dataclass, frozen=frozen, slots=slots, kw_only=kw_only, eq=eq)
     cls.__doc__ = cls.__doc__ or cls.__name__  # else the standard decorator derives one from the signature
-    cls = dataclasses.dataclass(cls, init=False, repr=False, eq=False, slots=slots, kw_only=kw_only)  # type: ignore[call-overload]
+    cls = dataclasses.dataclass(cls, init=False, repr=False, eq=False, slots=slots, kw_only=kw_only)
     methods: dict[str, object] = {"__init__": _initializer(cls, frozen), "__repr__": _repr}
     if frozen:
         methods |= {"__setattr__": _refuse_assignment, "__delattr__": _refuse_deletion}
