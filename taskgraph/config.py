@@ -15,11 +15,11 @@ from contextlib import suppress
 from datetime import timedelta
 from enum import Enum
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple, TypeAlias, get_args, get_type_hints
+from typing import Annotated, Any, Literal, TypeAlias, get_args, get_type_hints
 
 from taskgraph import option_values as takes
 from taskgraph.core.program_needs import OF_GRAPHS, OF_RUN, OF_STEPS, ProgramNeeds
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.errors import UsageError
 
 Placement = Literal["buddy", "dedicated"]

@@ -1,14 +1,17 @@
-"""A `dataclass` decorator that takes a third of the time of the standard one, for the code that every job loads.
+"""A `dataclass` and a `NamedTuple` that take less than half the time to define, for the code that every job loads.
 
-The standard decorator compiles six methods for each frozen class, in every process. This one leaves the fields and the
-slots to it, compiles only ``__init__``, and shares the code of the other methods. The instances behave and pickle in
-the same way, and `dataclasses.fields` and `dataclasses.replace` work on them.
+A rank defines 400 such classes. The standard decorator compiles six methods for each frozen class. This one leaves the
+fields and the slots to it, compiles only ``__init__``, and shares the code of the other methods. It knows neither
+``order`` nor `dataclasses.InitVar`, and a standard data class cannot inherit from a frozen one of these.
 
-It knows neither ``order`` nor `dataclasses.InitVar`, and a standard data class cannot inherit from a frozen one of
-these. So classes that users may extend keep the standard decorator.
+`typing.NamedTuple` compiles the text of each annotation. This one keeps the text, so it needs ``from __future__ import
+annotations``. It cannot be generic.
+
+The instances behave and pickle like the standard ones, and type checkers see the standard names.
 """
 
 import dataclasses
+from collections import namedtuple
 from collections.abc import Callable
 from dataclasses import MISSING, FrozenInstanceError, fields
 from functools import partial
@@ -16,7 +19,7 @@ from operator import attrgetter
 from reprlib import recursive_repr
 from typing import TYPE_CHECKING, Any, NoReturn
 
-__all__ = ["dataclass"]
+__all__ = ["NamedTuple", "dataclass"]
 
 
 def _dataclass(
@@ -108,7 +111,22 @@ def _set_state(self: Any, state: list[object]) -> None:
         object.__setattr__(self, one.name, value)
 
 
+class _NamedTupleType(type):
+    def __new__(cls, name: str, bases: tuple[type, ...], namespace: dict[str, Any]) -> Any:
+        if not bases:
+            return super().__new__(cls, name, bases, namespace)
+        if "__annotate_func__" in namespace:  # Python 3.14 and later would show no fields
+            raise TypeError(f"the module of {name} needs 'from __future__ import annotations'")
+        names = namespace.get("__annotations__", ())
+        defaults = [namespace.pop(field) for field in names if field in namespace]
+        made = namedtuple(name, names, defaults=defaults, module=namespace["__module__"])  # type: ignore[misc]
+        for attribute, value in namespace.items():
+            setattr(made, attribute, value)
+        return made
+
+
 if TYPE_CHECKING:
     from dataclasses import dataclass
+    from typing import NamedTuple
 else:
-    dataclass = _dataclass
+    dataclass, NamedTuple = _dataclass, _NamedTupleType("NamedTuple", (), {})

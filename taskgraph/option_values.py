@@ -9,8 +9,9 @@ from contextlib import suppress
 from datetime import timedelta
 from numbers import Real
 from operator import index
-from typing import Any, NamedTuple
+from typing import Any
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 from taskgraph.spelling import read_duration, read_switch
 

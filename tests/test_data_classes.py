@@ -1,4 +1,4 @@
-"""The quicker `dataclass` decorator agrees with the standard one."""
+"""The quicker `dataclass` and `NamedTuple` agree with the standard ones."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ import copy
 import dataclasses
 import inspect
 import itertools
+import sys
+import typing
 from dataclasses import FrozenInstanceError, field, replace
 from typing import ClassVar
 
 import pytest
 
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 
 NAMES = "frozen", "slots", "kw_only", "eq"
 
@@ -113,3 +115,37 @@ def test_the_state_of_a_release_with_fewer_fields_is_accepted():
     grown = Grown.__new__(Grown)
     grown.__setstate__([1])
     assert grown.old == 1
+
+
+def named_tuple(base):
+    class Pair(base):
+        """Two values."""
+
+        first: int
+        second: tuple[str, ...] = ()
+        CONSTANT = 7
+
+        @property
+        def twice(self):
+            return 2 * self.first
+
+        def __str__(self):
+            return "pair"
+
+    return Pair
+
+
+def test_a_named_tuple_behaves_like_that_of_typing():
+    def facts(cls):
+        one = cls(1)
+        of_class = cls.__bases__, cls.__module__, cls.__doc__, cls._field_defaults, typing.get_type_hints(cls)
+        return of_class, one, repr(one), str(one), one.twice, one.CONSTANT, one._replace(first=2), copy.copy(one)
+
+    assert facts(named_tuple(NamedTuple)) == facts(named_tuple(typing.NamedTuple))
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="earlier versions evaluate annotations at once")
+def test_a_named_tuple_whose_annotations_are_not_text_is_refused():
+    code = compile("class Point(NamedTuple):\n    x: int", "<test>", "exec", dont_inherit=True)
+    with pytest.raises(TypeError, match="from __future__ import annotations"):
+        exec(code, {"NamedTuple": NamedTuple})

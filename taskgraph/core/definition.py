@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Container, Iterable, Mapping, 
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from types import FrameType
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol
 
 from taskgraph.config import Config, Inputs
 from taskgraph.core.protocol.checkpoint_requests import Requests
@@ -23,6 +23,7 @@ from taskgraph.core.tasks.context import Context
 from taskgraph.core.tasks.framework import Framework, ReplicatedState
 from taskgraph.core.tasks.linkage import Linkage
 from taskgraph.core.tasks.task import Task
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import Epoch, Rank, ReplicatedId, TaskId
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from types import FunctionType
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
 import numpy as np
 
@@ -39,6 +39,7 @@ from taskgraph.core.tasks.framework import Framework
 from taskgraph.core.tasks.mpi_habits import advice_on
 from taskgraph.core.tasks.own_context import AMBIGUOUS
 from taskgraph.core.tasks.task import Task
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import NeedsRebuild, UsageError
 from taskgraph.ids import Epoch, Generation, TaskId
 

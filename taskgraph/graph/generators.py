@@ -12,12 +12,13 @@ import secrets
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import cache
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 import numpy as np
 
 from taskgraph._native.state.generators import Region, Stream, Switch
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 from taskgraph.graph.random_streams import generators_lock, seed_of
 from taskgraph.state.objects import random_state, seeds

@@ -7,7 +7,7 @@ import io
 import sys
 from collections.abc import Callable
 from types import ModuleType
-from typing import Any, NamedTuple
+from typing import Any
 
 from taskgraph._native.memory.message import copy_of_buffer
 from taskgraph._native.memory.tensors import Tensors
@@ -15,6 +15,7 @@ from taskgraph.core.tasks.codec import Codec
 from taskgraph.core.tasks.context import Context
 from taskgraph.core.tasks.framework import Framework
 from taskgraph.core.tasks.own_context import OutsideEpoch
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import CannotPickle
 from taskgraph.state.saving import pickling
 

@@ -12,11 +12,10 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum, auto
-from typing import NamedTuple
 
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.ending import STOPPED_EARLY
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.ids import Epoch, Generation, TaskId
 
 FAILED = 70

@@ -12,13 +12,14 @@ import socket
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import numpy as np
 
 from taskgraph.core.system.host_directory import machine
 from taskgraph.core.system.memory_maps import map_at
+from taskgraph.data_classes import NamedTuple
 
 _NOTE = (
     "An np.memmap was passed as a read-only copy, since only calls on the host of main can share its file. To write "

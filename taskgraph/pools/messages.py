@@ -5,8 +5,9 @@ from __future__ import annotations
 import struct
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, TypeAlias
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.objects.random_state import States
 
 POSITION = struct.Struct(">QQ")

@@ -14,11 +14,11 @@ import json
 import logging
 import struct
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple
 
 import numpy as np
 
 from taskgraph.core.tasks.framework import ObjectParts, SavedObjects, Stored
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import CheckpointTooNew
 from taskgraph.pools.messages import (
     KEY_BYTES,

@@ -13,8 +13,9 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, NamedTuple
+from typing import Any
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.pools import messages
 from taskgraph.pools.blobs import BlobCache, size_in_transit
 from taskgraph.pools.calls import Submission

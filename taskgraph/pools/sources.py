@@ -19,7 +19,6 @@ from collections.abc import Mapping
 from contextlib import suppress
 from importlib.machinery import PathFinder
 from pathlib import Path
-from typing import NamedTuple
 
 import xxhash
 
@@ -27,6 +26,7 @@ from taskgraph.core.system.file_clock import latest
 from taskgraph.core.system.invocation import temporary_directories, without_scratch
 from taskgraph.core.system.origin import distributions_in, name_and_version, possible_modules, source_files
 from taskgraph.core.system.processes import Process
+from taskgraph.data_classes import NamedTuple
 from taskgraph.pools.messages import SourceDigests
 
 UNKNOWN = "unknown"

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from typing import NamedTuple
 
 from taskgraph.core.protocol.paths import differing
+from taskgraph.data_classes import NamedTuple
 
 LINKAGES = "its linkages"
 """The key of the linkages."""

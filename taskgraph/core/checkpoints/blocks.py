@@ -12,10 +12,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import takewhile
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
 
 import xxhash
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import TaskId
 
 Memory: TypeAlias = "memoryview | bytes | bytearray"

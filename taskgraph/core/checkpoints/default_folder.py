@@ -26,12 +26,12 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
-from typing import NamedTuple
 
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.store_errors import converted_errors
 from taskgraph.core.system import invocation
 from taskgraph.core.system.quota import quota_left
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import CheckpointError
 
 log = logging.getLogger(__name__)

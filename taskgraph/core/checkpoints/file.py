@@ -24,7 +24,7 @@ import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 import xxhash
@@ -45,7 +45,7 @@ from taskgraph.core.checkpoints.values import dtype_of
 from taskgraph.core.protocol.older_jobs import filled_head
 from taskgraph.core.tasks.in_flight import without_calls
 from taskgraph.core.tasks.on_commit import CALLS
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.errors import CheckpointDamaged
 from taskgraph.ids import Epoch, Generation, TaskId
 

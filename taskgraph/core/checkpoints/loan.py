@@ -5,13 +5,14 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from taskgraph.core.checkpoints.blocks import Memory
 from taskgraph.core.protocol.checkpoints import Name
 from taskgraph.core.protocol.on_disk import may_publish
 from taskgraph.core.snapshots.packs import as_piece
 from taskgraph.core.tasks.device_memory import DeviceMemory
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import Epoch, TaskId
 
 _SERVE_S = 0.01

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import NamedTuple
 
 from taskgraph._native.epochs.gate import Gate
 from taskgraph.core.etcd.coordinator import Coordinator
@@ -23,6 +22,7 @@ from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.inventory import CommitPoint
 from taskgraph.core.protocol.stopping import CALL_CUT_SHORT, PATIENCE_S, Stop, StopAction, StopOrder
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import CoordinatorError
 from taskgraph.ids import Epoch
 

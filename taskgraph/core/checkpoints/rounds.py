@@ -36,7 +36,6 @@ import logging
 import math
 import time
 from collections.abc import Callable
-from typing import NamedTuple
 
 from taskgraph import trace
 from taskgraph._native.epochs.gate import Gate
@@ -57,7 +56,7 @@ from taskgraph.core.protocol.inventory import NO_END, CommitPoint
 from taskgraph.core.protocol.on_disk import longest_interval_s
 from taskgraph.core.protocol.snapshot_plan import Vote
 from taskgraph.core.protocol.stopping import Amend, Locate, Stop, Stopped, StopRequested, as_it_is, cause_of, epoch_at
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.errors import CheckpointError, CoordinatorError
 from taskgraph.ids import Epoch, Generation
 

@@ -17,12 +17,12 @@ from __future__ import annotations
 
 import os
 from contextlib import nullcontext, suppress
-from typing import NamedTuple
 
 from taskgraph.core.checkpoints.default_folder import DEFAULT_FOLDER
 from taskgraph.core.checkpoints.place import locate
 from taskgraph.core.checkpoints.store_errors import converted_errors
 from taskgraph.core.system import slurm
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import TaskgraphError
 
 

@@ -23,7 +23,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, TypeAlias
+from typing import TypeAlias
 
 from taskgraph.core.checkpoints.blocks import (
     PIECE_BYTES,
@@ -38,6 +38,7 @@ from taskgraph.core.checkpoints.file import WAITING, Head
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.protocol.checkpoints import Name
 from taskgraph.core.system.files import write_atomically
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import TaskId
 
 GROUP = 64

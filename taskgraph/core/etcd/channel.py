@@ -18,7 +18,9 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
+
+from taskgraph.data_classes import NamedTuple
 
 # User code may fork. gRPC's support for that only prints warnings here, and a forked child uses none of our channels.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")

@@ -20,7 +20,7 @@ import time
 import zlib
 from collections import deque
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import grpc
 
@@ -29,6 +29,7 @@ from taskgraph.core.etcd.coordinator import Deleted, KeyEvent, Put, Reachable, R
 from taskgraph.core.protocol.etcd_keys import HOSTS, INVENTORIES, RUN, STARTED, is_rewritten_if_lost
 from taskgraph.core.protocol.outage import is_lasting
 from taskgraph.core.system.once import shared_logger
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import CoordinatorError, CoordinatorUnreachable, UsageError
 
 log = shared_logger(__name__, among_hosts=False)

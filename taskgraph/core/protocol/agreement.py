@@ -20,13 +20,13 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
 
 from taskgraph.core.protocol.checkpoints import few
 from taskgraph.core.protocol.contacts import group_place
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.messages import Dispute, RankAction, Send, Topic
 from taskgraph.core.protocol.tree import next_hop
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Rank, ReplicatedId, TaskId
 

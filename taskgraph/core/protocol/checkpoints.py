@@ -30,7 +30,7 @@ import math
 import re
 from collections.abc import Collection, Iterable, Mapping, Set
 from dataclasses import asdict, replace
-from typing import Any, NamedTuple
+from typing import Any
 
 from taskgraph.config import Config, Inputs
 from taskgraph.core.protocol import typed_json
@@ -41,7 +41,7 @@ from taskgraph.core.protocol.job_facts import NO_FACTS, JobFacts
 from taskgraph.core.protocol.numerics import Numerics
 from taskgraph.core.protocol.older_jobs import filled_manifest
 from taskgraph.core.protocol.paths import listed
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.errors import CheckpointTooNew
 from taskgraph.ids import Epoch, Generation, TaskId
 from taskgraph.texts import recorded

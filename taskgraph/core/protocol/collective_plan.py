@@ -11,10 +11,10 @@ A peer rank is identified by one of its tasks. A *place* is an index into a list
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
 
 from taskgraph.core.protocol.piece_plan import PiecePlan
 from taskgraph.core.protocol.reduction_tree import Join, Node, joins, middle_of, spread
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import CollectiveId, Host, Rank, TaskId
 
 

@@ -23,7 +23,6 @@ import struct
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import reduce
 from operator import and_
-from typing import NamedTuple
 
 from taskgraph.core.protocol import replication
 from taskgraph.core.protocol.decision import Decision
@@ -33,6 +32,7 @@ from taskgraph.core.protocol.replication import OwnSnapshots
 from taskgraph.core.protocol.snapshot_plan import ON_DISK, SnapshotPlan, Vote
 from taskgraph.core.protocol.strides import UNBOUNDED, Strides
 from taskgraph.core.protocol.tree import tree_place
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import GraphError
 from taskgraph.ids import Epoch, Rank
 

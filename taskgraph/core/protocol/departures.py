@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple
 
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.blocking_calls import may_block
 from taskgraph.core.protocol.stacks import Frame
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import Rank
 
 RULE = "all ranks must make the same number of steps in each loop over tg.steps"

@@ -17,13 +17,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence, Set
-from typing import NamedTuple
 
 from taskgraph.core.protocol.checkpoints import few
 from taskgraph.core.protocol.inventory import HostInventory
 from taskgraph.core.protocol.memory import Footprint, Usage
 from taskgraph.core.protocol.placement import Layout
 from taskgraph.core.protocol.snapshot_plan import ON_DISK
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import Host, Rank, TaskId
 from taskgraph.spelling import size
 

@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
-from typing import NamedTuple, TypeAlias
+from typing import TypeAlias
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import GraphError
 from taskgraph.ids import ChannelId, CollectiveId, Epoch, TaskId, delay_of, plain_tag
 

@@ -15,9 +15,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
-from typing import NamedTuple
 
 from taskgraph.core.protocol.graph import TaskGraph
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import GraphError
 from taskgraph.ids import ChannelId, CollectiveId, Epoch, Rank, TaskId, delay_of
 

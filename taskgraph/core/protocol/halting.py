@@ -14,12 +14,12 @@ makes the job roll back and repeat the epochs up to the end.
 from __future__ import annotations
 
 import struct
-from typing import NamedTuple
 
 from taskgraph.core.protocol.inventory import NO_END
 from taskgraph.core.protocol.messages import Send, Topic
 from taskgraph.core.protocol.strides import UNBOUNDED, Repeat
 from taskgraph.core.protocol.tree import TreePlace
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import Epoch, Rank
 
 TOPICS = (Topic.HALT, Topic.HALTED, Topic.HALT_CONFIRMED)

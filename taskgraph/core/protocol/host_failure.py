@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import Host
 
 

@@ -7,9 +7,8 @@ job can resume.
 from __future__ import annotations
 
 import json
-from typing import NamedTuple
 
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.ids import Epoch, Generation, Host, TaskId
 
 NO_END = -1

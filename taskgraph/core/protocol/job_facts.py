@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import field, replace
-from typing import Any, NamedTuple
+from typing import Any
 
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 
 MIXED = "its work before an edit"
 """Releases that resumed across an edit by default have put this into `JobNote.incomparable`."""

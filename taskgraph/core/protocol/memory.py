@@ -16,14 +16,13 @@ import zlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
-from typing import NamedTuple
 
 from taskgraph import thresholds
 from taskgraph.config import SnapshotPlace
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.snapshot_plan import FEW_SLOTS, ON_DISK, SLOTS
 from taskgraph.core.protocol.task_ranges import counted, runs, spread
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.ids import Host, Rank
 from taskgraph.spelling import size
 

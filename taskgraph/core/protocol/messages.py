@@ -18,12 +18,13 @@ from __future__ import annotations
 
 import struct
 from enum import Enum, IntEnum, auto
-from typing import NamedTuple, TypeAlias
+from typing import TypeAlias
 
 from taskgraph.core.protocol.checkpoints import Name
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.history import History
 from taskgraph.core.protocol.inventory import CommitPoint, SnapshotId
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import Epoch, Generation, Rank, ReplicatedId, TaskId
 
 _COPY = struct.Struct("<qq")

@@ -26,10 +26,10 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
-from typing import NamedTuple
 
 from taskgraph import thresholds, trace
 from taskgraph.core.protocol.reduction_tree import middle_of
+from taskgraph.data_classes import NamedTuple
 
 Span = tuple[int, int]
 """A half-open range (start, stop), either of items or of the positions of tasks in their group."""

@@ -30,12 +30,11 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import field
 from itertools import chain, pairwise
-from typing import NamedTuple
 
 from taskgraph.config import Placement
 from taskgraph.core.protocol.task_ranges import runs, spread, tasks_of
 from taskgraph.core.protocol.weights import PIECES
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.ids import Host, Rank, TaskId
 
 GROUP_NODES = 8

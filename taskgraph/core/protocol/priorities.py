@@ -9,7 +9,9 @@ compute.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple, TypeAlias
+from typing import TypeAlias
+
+from taskgraph.data_classes import NamedTuple
 
 Place: TypeAlias = tuple[int, int]
 """Identifies a processor: the index of its task on the rank, and its own index in the task's order of composition."""

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import json
 import zlib
-from typing import Any, NamedTuple, get_args
+from typing import Any, get_args
 
 from taskgraph.core.protocol.strides import Repeat
 from taskgraph.core.protocol.task_ranges import counted, spread
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import Epoch, Rank, TaskId
 
 SET_EPOCH = -1

@@ -10,7 +10,8 @@ Tasks are identified by their positions in their group, and each process by the 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import NamedTuple
+
+from taskgraph.data_classes import NamedTuple
 
 
 class Join(NamedTuple):

@@ -17,13 +17,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import NamedTuple
 
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.history import History, current_of
 from taskgraph.core.protocol.inventory import SnapshotId
 from taskgraph.core.protocol.messages import AwaitNewerDecision, Copy, RankAction, Restore, Send, Store, Topic
 from taskgraph.core.protocol.snapshot_plan import SLOTS, SnapshotPlan
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import Epoch, Generation, Host, Rank, TaskId
 
 

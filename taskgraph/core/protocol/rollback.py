@@ -16,12 +16,11 @@ asked for them.
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.reasons import ReplayRun, Retry
 from taskgraph.core.protocol.strides import Repeat, error_counts
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import Epoch, TaskId
 
 LONGEST_PAUSE_S = 60

@@ -14,8 +14,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import IntEnum
-from typing import NamedTuple
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import Epoch
 
 SLOTS = 3

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
 
 from taskgraph.core.protocol.checkpoints import few
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import Rank
 
 _FRAME = re.compile(r'  File "(.*)", line (\d+|\?+) in (.*)')

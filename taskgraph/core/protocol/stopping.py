@@ -21,12 +21,12 @@ import math
 import signal
 from collections.abc import Callable
 from enum import Enum, auto
-from typing import NamedTuple, TypeAlias
+from typing import TypeAlias
 
 from taskgraph.core.program_needs import OF_GRAPHS, ProgramNeeds
 from taskgraph.core.protocol.checkpoints import Name
 from taskgraph.core.protocol.ending import STOPPED_EARLY, Ending
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.ids import Epoch, Rank
 
 WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)

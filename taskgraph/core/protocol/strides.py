@@ -22,9 +22,8 @@ The job then rolls back to a snapshot, as for a move, and repeats the epochs up 
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from taskgraph.core.protocol.inventory import NO_END
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import Epoch
 
 UNBOUNDED: Epoch = 2**62

@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 from enum import Enum
 from itertools import starmap
-from typing import NamedTuple, TypeAlias
+from typing import TypeAlias
 
 from taskgraph.core.protocol.task_ranges import tasks_of, to_ranges
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.ids import Epoch, Rank, TaskId
 
 STOPPED_S = 2.0

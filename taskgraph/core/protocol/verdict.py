@@ -23,10 +23,9 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, field, replace
 from enum import IntEnum
-from typing import NamedTuple
 
 from taskgraph.core.protocol.paths import differing, listed, matches, outermost
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 
 Facts = Mapping[str, str]
 """The conditions under which a check is valid: for each readable name, such as a file name, a digest or a version."""

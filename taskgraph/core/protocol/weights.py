@@ -16,9 +16,9 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from types import MappingProxyType
-from typing import NamedTuple
 
 from taskgraph.core.protocol.task_ranges import runs, spread
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import Rank, TaskId
 
 PIECES = 64

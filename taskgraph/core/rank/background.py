@@ -15,7 +15,7 @@ import time
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from taskgraph._native.epochs.gate import Gate
 from taskgraph.core.engine.host.roster import leave
@@ -54,6 +54,7 @@ from taskgraph.core.system.rank_status import RankStatusTable
 from taskgraph.core.system.survival import is_over_ucx
 from taskgraph.core.watch.recorder import Sources
 from taskgraph.core.watch.timeline import Recovered, Timeline
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import CoordinatorError
 from taskgraph.ids import Epoch, Generation, Rank, SidecarId
 from taskgraph.notices import say

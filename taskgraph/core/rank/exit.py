@@ -25,7 +25,7 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from taskgraph._native.process import exit_guard
 from taskgraph._native.state.interpreter import exit_argument, forget_exit, note_exits
@@ -44,6 +44,7 @@ from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.core.system.survival import has_ulfm, survives
 from taskgraph.core.system.waiter import fork as waiter
 from taskgraph.core.system.waiter.pmix import PmixClient
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 from taskgraph.notices import say
 

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from types import CodeType, FrameType
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from taskgraph.core.record.model import Activity, Kind, Variable
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import TaskId
 
 F = TypeVar("F", bound=Callable[..., Any])

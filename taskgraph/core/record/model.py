@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import dataclasses
 from itertools import pairwise, takewhile
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, TypeAlias
 
 from taskgraph.core.protocol.pulse import JobPosition
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.ids import Host, Rank, TaskId
 
 Kind: TypeAlias = Literal["tg.steps", "tg.run", "graph"]

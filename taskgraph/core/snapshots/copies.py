@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from taskgraph import thresholds, trace
 from taskgraph.core.protocol.inventory import NO_END, CommitPoint, SnapshotId
@@ -17,6 +17,7 @@ from taskgraph.core.protocol.shared_pieces import Digest, PieceList
 from taskgraph.core.snapshots.notes import exit_status_of, has_references
 from taskgraph.core.snapshots.slot_delta import Delta, DeltaHead
 from taskgraph.core.snapshots.snapshot_writer import Landing
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import Epoch
 
 _COMMIT_POINT = struct.Struct("<5q")

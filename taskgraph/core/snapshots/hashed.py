@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
 from taskgraph.core.protocol.shared_pieces import Digest
+from taskgraph.data_classes import NamedTuple
 
 _known: ContextVar[Mapping[tuple[int, int], Digest]] = ContextVar("known")
 

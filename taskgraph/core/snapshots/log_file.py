@@ -25,12 +25,11 @@ from contextlib import suppress
 from dataclasses import field
 from itertools import chain, count
 from pathlib import Path
-from typing import NamedTuple
 
 from taskgraph.config import Config
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.snapshots.log_table import HEADER, LogTable, Row
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.ids import TaskId
 
 _READ_BYTES = 1 << 14

@@ -7,9 +7,9 @@ import pickle
 import struct
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
-from typing import NamedTuple
 
 from taskgraph.core.tasks.framework import Stored
+from taskgraph.data_classes import NamedTuple
 
 MARK = b"taskgraph objects 1\n"
 _OFFSET = struct.Struct("<Q")

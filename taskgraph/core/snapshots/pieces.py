@@ -15,13 +15,13 @@ import struct
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
-from typing import NamedTuple
 
 from taskgraph._native.snapshots.slots import SHARED
 from taskgraph.core.protocol.shared_pieces import DIGEST_BYTES, Digest, is_restorable
 from taskgraph.core.snapshots.notes import has_references
 from taskgraph.core.snapshots.slot_file import SlotMemory, StoredSnapshot
 from taskgraph.core.snapshots.slots import SlotDir
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import Epoch
 
 INDEX_ENTRY = struct.Struct(f"<{DIGEST_BYTES}sQ")

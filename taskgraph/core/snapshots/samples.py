@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,6 +12,7 @@ from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.tasks.canonical import Leaf, digest_of, leaves
 from taskgraph.core.tasks.framework import Saved, SavedObjects
 from taskgraph.core.tasks.objects import Incomparable, apart, leaves_of
+from taskgraph.data_classes import NamedTuple
 
 RESULT = "exit()"
 """The path of what ``exit`` of a task returns."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from taskgraph.core.protocol.shared_pieces import Digest
 from taskgraph.core.snapshots.notes import has_references
@@ -17,6 +17,7 @@ from taskgraph.core.snapshots.pieces import (
 )
 from taskgraph.core.snapshots.slot_file import StoredSnapshot
 from taskgraph.core.snapshots.slots import Refusal, SlotDir
+from taskgraph.data_classes import NamedTuple
 
 
 def without_pieces(parts: Sequence[Any], shared: Mapping[int, Digest]) -> list[Any]:

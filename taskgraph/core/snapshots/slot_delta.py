@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple, TypeAlias
+from typing import TypeAlias
 
 from taskgraph._native.snapshots import deltahead
 from taskgraph._native.snapshots.blocks import Blocks
 from taskgraph.core.snapshots.slot_file import StoredSnapshot
 from taskgraph.core.snapshots.slots import SlotDir
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import Epoch, Generation, TaskId
 
 Run: TypeAlias = tuple[int, int, int]

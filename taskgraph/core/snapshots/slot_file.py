@@ -16,12 +16,12 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from taskgraph import spelling, thresholds, trace
 from taskgraph._native.memory.mapped_file import MappedFile
 from taskgraph.core.snapshots.pages import Warming, in_background, populate, provide, remove
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Generation, TaskId
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 import itertools
 import weakref
 from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,7 +28,7 @@ from taskgraph.core.snapshots.slot_file import Form, SlotMemory, StoredSnapshot,
 from taskgraph.core.snapshots.slot_space import check_space, claim_space, claim_space_to_resume
 from taskgraph.core.snapshots.slots import SlotDir
 from taskgraph.core.tasks.device_memory import DeviceMemory
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 

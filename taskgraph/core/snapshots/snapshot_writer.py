@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
 
 import numpy as np
 
@@ -17,6 +17,7 @@ from taskgraph.core.snapshots.slot_file import Form, Part, StoredSnapshot
 from taskgraph.core.snapshots.slot_pool import SlotPool
 from taskgraph.core.snapshots.slots import Refusal, SlotDir
 from taskgraph.core.tasks.device_memory import DeviceMemory
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import ProtocolFault
 from taskgraph.ids import Epoch, Generation, TaskId
 

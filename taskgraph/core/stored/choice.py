@@ -13,11 +13,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import NamedTuple
 
 from taskgraph.core.stored.differences import Certainty, JobPart
 from taskgraph.core.stored.rules import StartAction, decide
 from taskgraph.core.stored.stored_job import StoredJob
+from taskgraph.data_classes import NamedTuple
 
 LITTLE_WORK_S = 60.0
 """A job that has run for less time is not kept once its code is gone."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from enum import Enum, Flag, auto
-from typing import NamedTuple
+
+from taskgraph.data_classes import NamedTuple
 
 
 class JobPart(Flag):

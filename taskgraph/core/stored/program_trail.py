@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import sys
 from dataclasses import replace
-from typing import NamedTuple
 
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.place import anchored
@@ -23,6 +22,7 @@ from taskgraph.core.system.fingerprints import stamp_of
 from taskgraph.core.system.invocation import shown, without_scratch
 from taskgraph.core.system.libraries import imported_libraries
 from taskgraph.core.system.origin import source_files
+from taskgraph.data_classes import NamedTuple
 from taskgraph.notices import say
 from taskgraph.texts import without_login
 

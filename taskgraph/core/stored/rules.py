@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Set
 from dataclasses import replace
 from enum import Enum, Flag, auto
-from typing import NamedTuple, get_args
+from typing import get_args
 
 from taskgraph.config import Resuming
 from taskgraph.core.stored.differences import Differences, JobPart
 from taskgraph.core.stored.stored_job import StoredJob
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 
 
 class JobStage(Flag):

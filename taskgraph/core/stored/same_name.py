@@ -16,7 +16,6 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import field, replace
 from functools import cached_property, partial
-from typing import NamedTuple
 
 from taskgraph.config import Config
 from taskgraph.core.checkpoints import claims
@@ -55,7 +54,7 @@ from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.fingerprints import is_still_there
 from taskgraph.core.system.host_answers import once_on_host
 from taskgraph.core.system.supervised import SupervisedAttempt
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.errors import CheckpointDamaged, CheckpointTooNew, CheckpointUnavailable, TaskgraphError, UsageError
 from taskgraph.ids import TaskId
 

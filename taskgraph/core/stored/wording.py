@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple
 
 from taskgraph.core.protocol.paths import MOST_NAMED, listed
 from taskgraph.core.record.words import duration
 from taskgraph.core.stored.differences import JobDifference, JobPart
 from taskgraph.core.stored.rules import GOING_ON, STALE, UP_TO_DATE, Reason, StartAction, StartVerdict
 from taskgraph.core.stored.stored_job import StoredJob
+from taskgraph.data_classes import NamedTuple
 from taskgraph.spelling import size
 
 _AFRESH = "start from scratch with resume='never'"

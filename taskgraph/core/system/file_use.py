@@ -17,13 +17,13 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from types import CodeType
-from typing import NamedTuple
 
 from taskgraph.core.system.file_clock import wait_until_distinct
 from taskgraph.core.system.fingerprints import Stamp, digest_of_file, stamp_of
 from taskgraph.core.system.invocation import is_interactive
 from taskgraph.core.system.memory_maps import memory_maps
 from taskgraph.core.system.origin import has_own_files, is_of_installed_library, own_work, source_files
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 
 MOST_FILES = 20_000

@@ -15,12 +15,12 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
-from typing import NamedTuple
 
 import xxhash
 
 from taskgraph.core.protocol.paths import listed
 from taskgraph.core.system.invocation import shown
+from taskgraph.data_classes import NamedTuple
 from taskgraph.notices import say
 
 MOST_HASHED = 64 << 20

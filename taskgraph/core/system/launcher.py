@@ -13,13 +13,12 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple
 
 from taskgraph.config import from_environment
 from taskgraph.core.program_needs import OF_GRAPHS, ProgramNeeds
 from taskgraph.core.system.processes import Process, ancestors, children, name
 from taskgraph.core.system.survival import UCX_ADVICE, has_ulfm, survives
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 
 log = logging.getLogger(__name__)
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from typing import NamedTuple
+
+from taskgraph.data_classes import NamedTuple
 
 
 class MemoryMap(NamedTuple):

@@ -13,10 +13,10 @@ import socket
 import stat
 import time
 from collections.abc import Callable, Iterable, Mapping
-from typing import NamedTuple
 
 from taskgraph.core.system.memory_maps import memory_maps
 from taskgraph.core.system.processes import Process, all_processes
+from taskgraph.data_classes import NamedTuple
 
 # The launcher's own directory, such as ``/tmp/ompi.PID``.
 _OWN_DIRECTORY = re.compile(r"(ompi|prte|prted|prterun|pmix)[.-].*")

@@ -12,9 +12,9 @@ from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import NamedTuple
 
 from taskgraph.core.system.mpi_settings import MCA, described, effective, has_libfabric, selects
+from taskgraph.data_classes import NamedTuple
 
 BTL = f"{MCA}btl"
 _FAST_BTLS = ("uct", "ofi", "usnic", "ugni")

@@ -13,9 +13,9 @@ import fcntl
 import os
 import signal
 import struct
-from typing import NamedTuple
 
 from taskgraph.core.system.processes import Condition, Process, condition, open_pidfd, parse_stat
+from taskgraph.data_classes import NamedTuple
 
 _GET_INFO = 0xC040FF0B
 _INFO_EXIT = 1 << 3

@@ -15,12 +15,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from enum import Enum, auto
-from typing import NamedTuple
 
 from taskgraph.core.system.addresses import takes_connection
 from taskgraph.core.system.mpi_version import Mpi
 from taskgraph.core.system.processes import Process, all_processes, blocked, environment_of
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.errors import UsageError
 
 _ASK_S = 30.0

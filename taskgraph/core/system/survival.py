@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import Enum
-from typing import NamedTuple
 
 from taskgraph.core.system.network import Device, ForcedTransport
+from taskgraph.data_classes import NamedTuple
 
 ULFM = "OMPI_MCA_mpi_ft_enable"
 """``mpirun --with-ft ulfm`` sets it in each rank. Under plain ``mpirun`` taskgraph sets it, for the waiters."""

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from taskgraph._native.channels.channel import Port, Pump
 from taskgraph._native.commits.committer import Committer
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import TransportError
 from taskgraph.ids import Epoch, Generation, Rank
 

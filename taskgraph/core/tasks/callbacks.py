@@ -9,8 +9,8 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable
-from typing import NamedTuple
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import EpochAborted
 from taskgraph.ids import Epoch, Generation, TaskId
 

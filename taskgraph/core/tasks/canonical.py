@@ -12,11 +12,12 @@ import struct
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from hashlib import blake2b
-from typing import Any, NamedTuple, NoReturn, TypeGuard
+from typing import Any, NoReturn, TypeGuard
 
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 
 

@@ -15,13 +15,14 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from types import ModuleType
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph import thresholds
 from taskgraph.core.tasks.pickled_names import load_stored
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import CannotPickle
 
 MAX_DTYPES = 256

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import field
 from functools import cached_property
 from numbers import Number
-from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar, cast, overload
+from typing import Any, Protocol, TypeAlias, TypeVar, cast, overload
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,7 +22,7 @@ from taskgraph.core.tasks.collective import checked_group
 from taskgraph.core.tasks.device_memory import DeviceMemory
 from taskgraph.core.tasks.own_context import OutsideEpoch
 from taskgraph.core.tasks.temporaries import is_temporary, owner_of
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.errors import UsageError
 from taskgraph.ids import ReplicatedId, TaskId
 

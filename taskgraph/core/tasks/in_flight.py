@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any
 
 from taskgraph.core.tasks.on_commit import pickled_for, unpickled_for
 from taskgraph.core.tasks.pickled_names import load_stored
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 from taskgraph.ids import ChannelId, CollectiveId, DelayedTag, Epoch, Group, delay_of
 

@@ -8,13 +8,14 @@ resumed with that message. Between two processes, messages are needed in the ord
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.core.protocol.piece_plan import CombiningRound, CopyRound, PiecePlan, Span, Transfer
 from taskgraph.core.protocol.reduction_tree import middle_of
+from taskgraph.data_classes import NamedTuple
 
 _Result = TypeVar("_Result")
 

@@ -13,8 +13,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 from taskgraph.ids import ChannelId, CollectiveId, Epoch, ReplicatedId, delay_of
 

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.core.protocol.piece_plan import CopyRound, PiecePlan, Span, Transfer
 from taskgraph.core.tasks.pieces import Announcement
+from taskgraph.data_classes import NamedTuple
 
 _ALIGNMENT = 64
 """Of each frame, as PyTorch aligns its tensors."""

@@ -7,11 +7,12 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from numbers import Real
 from types import CellType, GeneratorType
-from typing import Any, NamedTuple
+from typing import Any
 from weakref import WeakSet
 
 from taskgraph._native.state.checks import Tables
 from taskgraph.core.system.origin import is_standard
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.graph.attributes.counters import Counters
 from taskgraph.graph.attributes.merge import Named, is_same_value, merged, named_in, with_named

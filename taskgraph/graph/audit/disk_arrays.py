@@ -13,7 +13,7 @@ import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from types import CodeType, FrameType, FunctionType, MethodType
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,6 +24,7 @@ from taskgraph.core.stored.wording import lost_state
 from taskgraph.core.system.file_use import mapped_files
 from taskgraph.core.system.invocation import shown
 from taskgraph.core.system.origin import is_of_program
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 from taskgraph.graph.attributes.state import AttributeState
 from taskgraph.graph.audit.attribute_watch import AttributeWatch, attributes_of_task

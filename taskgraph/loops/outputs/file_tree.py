@@ -12,9 +12,9 @@ import shutil
 import stat
 from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
-from typing import NamedTuple
 
 from taskgraph.core.system.files import link_or_copy
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.outputs.locks import opened
 
 MOST_FILES = 10_000

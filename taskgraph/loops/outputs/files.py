@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.default_folder import folder, saves_work
@@ -25,6 +25,7 @@ from taskgraph.core.system.child_usage import CHILD_USAGE
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import frame_of_program, own_work
 from taskgraph.core.system.supervised import SupervisedAttempt
+from taskgraph.data_classes import NamedTuple
 from taskgraph.launch.preload import LIBRARY
 from taskgraph.loops.outputs import reasons, way_back
 from taskgraph.loops.outputs.compaction import condensed

@@ -11,8 +11,9 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 from taskgraph.loops.outputs.streams import Descriptor, Runtimes, descriptors, earlier_names, mapped_files
 from taskgraph.state.registry.adapter import OpenFile, libraries, load_adapters

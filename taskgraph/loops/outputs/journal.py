@@ -25,9 +25,9 @@ from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from pathlib import Path
-from typing import NamedTuple
 
 from taskgraph import trace
+from taskgraph.data_classes import NamedTuple
 from taskgraph.loops.outputs import consistency, reasons
 from taskgraph.loops.outputs.claims import claims
 from taskgraph.loops.outputs.compaction import condensed, merged

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection
-from typing import NamedTuple
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.loops.outputs.logs import ChangeLogs
 
 _MOST_RESUMES, _MOST_PATHS = 20, 1000

@@ -22,8 +22,8 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 from operator import attrgetter
 from pathlib import Path
-from typing import NamedTuple
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.loops.outputs.ownership import Ownership, Standing
 from taskgraph.loops.outputs.records import LOOP, START, WITH_COPY, Change, DamagedJournal, decode, encode
 

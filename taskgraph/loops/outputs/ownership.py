@@ -15,8 +15,8 @@ The *standing* of a file is everything that the records so far say about it.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import NamedTuple
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.loops.outputs import reasons
 from taskgraph.loops.outputs.records import CHILD, COMMIT, FINDS, START, Change, is_within, rebased
 

@@ -22,9 +22,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import field
 from pathlib import PurePosixPath
-from typing import NamedTuple
 
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.loops.outputs import consistency, reasons
 from taskgraph.loops.outputs.compaction import condensed
 from taskgraph.loops.outputs.markers import with_markers_judged

@@ -19,8 +19,8 @@ import shutil
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.loops.outputs.logs import ChangeLogs
 from taskgraph.loops.outputs.records import MAKES, Change, Progress, is_within, rebased
 

@@ -54,8 +54,9 @@ from __future__ import annotations
 import os
 import zlib
 from collections.abc import Iterable
-from typing import NamedTuple
 from urllib.parse import quote_from_bytes, unquote_to_bytes
+
+from taskgraph.data_classes import NamedTuple
 
 START, LOOP, CHILD, COMMIT = "s", "l", "k", "c"
 """The phases, which say what made a change.

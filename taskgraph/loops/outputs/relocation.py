@@ -12,11 +12,12 @@ from collections import deque
 from collections.abc import Container, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import PurePath
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from taskgraph.core.system.invocation import moves_since
+from taskgraph.data_classes import NamedTuple
 from taskgraph.loops.outputs.records import rebased
 from taskgraph.loops.resume.task_state import TaskState
 from taskgraph.state.finding.entries import Slot, entries_of

@@ -13,9 +13,9 @@ import re
 import stat
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import NamedTuple
 
 from taskgraph.core.system.memory_maps import memory_maps
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.outputs.locks import is_own, opened
 
 _GFORTRAN = re.compile(r"/libgfortran[^/]*\.so\.5")  # of GCC 8 and later

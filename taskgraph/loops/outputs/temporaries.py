@@ -22,12 +22,12 @@ import types
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import field
-from typing import Any, NamedTuple
+from typing import Any
 
 from taskgraph.core.protocol.paths import listed
 from taskgraph.core.system.file_clock import wait_until_distinct
 from taskgraph.core.system.origin import frame_of_program
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.loops.outputs import reasons
 from taskgraph.loops.outputs.file_tree import FileTree, Listing, remove, scan
 from taskgraph.loops.outputs.records import is_within

@@ -13,8 +13,9 @@ import zlib
 from collections.abc import Callable, Container
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO, NamedTuple
+from typing import BinaryIO
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.loops.outputs import consistency, reasons
 from taskgraph.loops.outputs.records import START, Change
 from taskgraph.loops.outputs.salvage import Salvage

@@ -13,8 +13,9 @@ import shutil
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from typing import BinaryIO, NamedTuple
+from typing import BinaryIO
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 from taskgraph.loops.outputs import reasons
 from taskgraph.loops.outputs.journal import NO_ROOM, Destination, FileJournal

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
-from typing import Any, NamedTuple
+from typing import Any
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.objects import random_state
 from taskgraph.state.objects.packed import Packed
 

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import mmap
 from collections.abc import Callable, Container, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from taskgraph.core.checkpoints.blocks import BLOCK
 from taskgraph.core.checkpoints.file import LOOP, Reader
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.protocol.checkpoints import Manifest
 from taskgraph.core.protocol.summary import Summary
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import TaskId
 from taskgraph.loops.resume.marks import Mark
 from taskgraph.loops.resume.task_state import TaskState

@@ -7,11 +7,11 @@ directory, the files read before the loop) may instead mean that this is a diffe
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
 
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.inputs import ARGUMENTS
 from taskgraph.core.protocol.summary import Summary
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 

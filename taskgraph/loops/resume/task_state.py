@@ -7,13 +7,14 @@ pickle. The summary lets a resume inspect a checkpoint without unpickling it.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from taskgraph.core.checkpoints.file import LOOP
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.protocol.checkpoints import Manifest
 from taskgraph.core.protocol.summary import Summary
 from taskgraph.core.tasks.framework import Stored
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import TaskId
 from taskgraph.loops.resume.marks import Mark
 from taskgraph.loops.resume.run_edit import Edit

@@ -11,9 +11,10 @@ import fcntl
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from taskgraph.core.system.invocation import shown
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 from taskgraph.state.outputs.emptied import size_of
 from taskgraph.state.registry.gaps import Gap, GapReporter

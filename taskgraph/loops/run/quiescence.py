@@ -33,9 +33,9 @@ from __future__ import annotations
 import struct
 from collections.abc import Mapping
 from enum import IntEnum
-from typing import NamedTuple
 
 from taskgraph.core.protocol.tree import children
+from taskgraph.data_classes import NamedTuple
 
 _PROBE = struct.Struct("<4q")
 _REPLY = struct.Struct("<10q")

@@ -20,9 +20,10 @@ import sys
 import types
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 from taskgraph.core.system.origin import imported, is_of_program
+from taskgraph.data_classes import NamedTuple
 from taskgraph.loops.variables.within_libraries.search import Scope, Search, SearchResult, package_of
 from taskgraph.loops.variables.within_libraries.variable import Attribute
 from taskgraph.state.comparing.clocks import is_reading

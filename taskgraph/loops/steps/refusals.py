@@ -19,9 +19,10 @@ import re
 import types
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 from taskgraph.core.system.origin import is_of_program
+from taskgraph.data_classes import NamedTuple
 from taskgraph.loops.steps.left_out import without_place
 from taskgraph.state.finding.entries import Entry
 from taskgraph.state.finding.walk import Unkeepable, refuse

@@ -12,11 +12,12 @@ import collections
 import itertools
 import os
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from taskgraph._native.state.objects import checksum_of_atoms
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.comparing.clocks import is_reading
 from taskgraph.state.finding.digest import checksum, checksum_of_data
 from taskgraph.state.finding.entries import Shortcuts, Slot, entries_of

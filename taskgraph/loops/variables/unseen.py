@@ -13,12 +13,13 @@ import collections
 import re
 import weakref
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from taskgraph._native.state.objects import checksum_of_atoms
 from taskgraph.core.protocol.verdict import Unseen
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.comparing.excerpts import COPIED, UNREADABLE, Excerpt, look_at
 from taskgraph.state.finding.walk import LONGEST_PATH
 from taskgraph.state.objects.internals import compiled_bytes, internals_of

@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import cached_property, lru_cache
 from itertools import islice
 from pickle import PickleBuffer
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 from weakref import ProxyTypes
 
 import numpy as np
@@ -27,6 +27,7 @@ from numpy.typing import NDArray
 from taskgraph._native.state.objects import checksum_of_atoms, checksum_of_items
 from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.system.origin import is_of_library, is_of_program, is_standard
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.comparing.excerpts import some_of, stride_of
 from taskgraph.state.finding.digest import checksum, checksum_of_content, checksum_of_data
 from taskgraph.state.finding.entries import MOST_ITEMS, is_ours

@@ -13,7 +13,7 @@ from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
 from itertools import compress, count, islice
 from math import gcd, prod
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from taskgraph._native.state.objects import checksum_of_atoms
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.system.origin import is_of_library, is_of_program, is_standard
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.finding.digest import checksum
 from taskgraph.state.finding.entries import is_ours
 from taskgraph.state.objects.internals import internals_of, is_foreign_compiled

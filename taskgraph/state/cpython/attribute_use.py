@@ -16,8 +16,8 @@ import dis
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from types import CodeType
-from typing import NamedTuple
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.cpython.bytecode import ATTRIBUTE_LOADS, instructions_of
 
 _OVERWRITING_METHODS = ("clear", "fill", "fill_", "zero_", "copy_", "load_state_dict", "seed")

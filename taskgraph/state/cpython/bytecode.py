@@ -11,7 +11,8 @@ import re
 import sys
 from collections.abc import Iterable, Iterator
 from types import CodeType
-from typing import NamedTuple
+
+from taskgraph.data_classes import NamedTuple
 
 ATTRIBUTE_LOADS = ("LOAD_ATTR", "LOAD_METHOD")
 

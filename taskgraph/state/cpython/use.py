@@ -11,8 +11,8 @@ import types
 from collections.abc import Iterable
 from functools import lru_cache
 from itertools import pairwise
-from typing import NamedTuple
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.cpython.bytecode import ATTRIBUTE_LOADS, instructions_of, names_of, occurrences
 from taskgraph.state.cpython.flow import code_within
 

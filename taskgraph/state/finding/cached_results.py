@@ -11,11 +11,12 @@ import functools
 import gc
 import types
 from collections.abc import Container, Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 from taskgraph._native.state.interpreter import remember
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.system.origin import is_of_program
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.cpython.flow import assigned
 from taskgraph.state.cpython.internal import Internal
 from taskgraph.state.finding.digest import Prints, fingerprint

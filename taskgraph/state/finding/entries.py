@@ -12,13 +12,14 @@ import ctypes
 import types
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 from weakref import ProxyTypes
 
 import xxhash
 
 from taskgraph._native.state.objects import checksum_of_atoms
 from taskgraph.core.system.origin import is_of_library, is_of_program, is_standard
+from taskgraph.data_classes import NamedTuple
 from taskgraph.limits import DEEPEST_STATE
 from taskgraph.state.finding.digest import checksum, checksum_of_content, fingerprint
 from taskgraph.state.finding.walk import shortened

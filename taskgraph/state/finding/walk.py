@@ -24,13 +24,14 @@ import types
 import weakref
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import xxhash
 
 from taskgraph._native.state.objects import checksum_of_atoms, integers_above
 from taskgraph.core.system import origin
+from taskgraph.data_classes import NamedTuple
 from taskgraph.limits import DEEPEST_STATE
 from taskgraph.state.objects.files import is_closed_file, is_file, is_for_reading, is_standard_stream
 from taskgraph.state.objects.generators import why_not

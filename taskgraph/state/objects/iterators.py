@@ -11,9 +11,10 @@ import itertools
 import types
 import warnings
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 from taskgraph._native.state.interpreter import exchange
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.cpython.itertools_fields import HAVE_PICKLES, reduce_iterator
 from taskgraph.state.registry.kind import Kind, Parts
 

@@ -10,13 +10,14 @@ import collections
 import io
 import pickle
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.core.tasks.device_memory import DeviceMemory
 from taskgraph.core.tasks.framework import Stored, size_of_part
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.objects.views import address_of, base_of, memory_of
 
 Large: TypeAlias = "NDArray[Any] | bytes | DeviceMemory"

@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import starmap
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
 import numpy as np
 import xxhash
@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 
 from taskgraph._native.state.interpreter import exchange
 from taskgraph.core.tasks.pickled_names import THIRD_GENERATOR
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.registry.adapter import Generators, GeneratorsOfDevices, ThreadGenerators, libraries
 from taskgraph.state.registry.attributes import attributes_of, named, set_attributes
 from taskgraph.state.registry.kind import Kind, Parts

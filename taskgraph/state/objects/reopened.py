@@ -15,8 +15,9 @@ import stat
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.objects.files import DIALECT, WRITER, is_standard_stream
 from taskgraph.state.registry.kind import Kind, Reduced
 

@@ -12,10 +12,11 @@ import warnings
 from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.objects.kinds import DECIMALS
 
 NUMPY_ERRORS = "numpy.ufunc.extobj"

@@ -17,12 +17,12 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import field
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from taskgraph.core.system.file_clock import wait_until_distinct
 from taskgraph.core.system.fingerprints import Stamp, stamp_of
 from taskgraph.core.system.invocation import shown
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.ids import TaskId
 from taskgraph.state.outputs.emptied import Emptied, size_of
 from taskgraph.state.outputs.locks import opened

@@ -10,13 +10,14 @@ import threading
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 from taskgraph.core.system.file_use import MOST_FILES, open_files
 from taskgraph.core.system.fingerprints import Stamp, stamp_of
 from taskgraph.core.system.invocation import shown
 from taskgraph.core.system.origin import own_work
 from taskgraph.core.tasks.on_commit import epoch_of_call
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import TaskId
 from taskgraph.state.outputs import streams
 from taskgraph.state.outputs.background import Started, starter_of_thread

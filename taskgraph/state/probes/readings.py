@@ -13,13 +13,14 @@ import pickle
 from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import xxhash
 
 from taskgraph.core.system.origin import is_standard
 from taskgraph.core.tasks.framework import size_of_part
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.comparing.excerpts import MOST_DIGESTED, excerpt_of_data
 from taskgraph.state.finding.digest import checksum
 from taskgraph.state.finding.entries import Entry

@@ -19,14 +19,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import field
 from functools import partial
 from pkgutil import iter_modules, resolve_name
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from numpy.typing import NDArray
 
 from taskgraph._native.state.objects import PerType, forget_all
 from taskgraph.core.system.after_import import after_import
 from taskgraph.core.system.origin import imported, own_work
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.errors import UsageError
 from taskgraph.state.registry.entry_points import entry_points_of
 from taskgraph.state.registry.kind import Kind, Reduced

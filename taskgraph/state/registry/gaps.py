@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
 
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.warning_handler import warn_anyway
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 
 log = shared_logger(__name__)

@@ -15,10 +15,12 @@ the kinds
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+
+from taskgraph.data_classes import NamedTuple
 
 Parts = Iterable[tuple[str, object]]
 """The objects that an object refers to, as pairs of a label and an object."""

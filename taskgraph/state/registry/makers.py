@@ -9,10 +9,11 @@ import pkgutil
 import sys
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.registry import patches
 from taskgraph.state.registry.adapter import libraries
 from taskgraph.state.registry.kind import Reduced

@@ -7,7 +7,8 @@ these words from `words` when it is composed.
 from __future__ import annotations
 
 from contextvars import ContextVar
-from typing import NamedTuple
+
+from taskgraph.data_classes import NamedTuple
 
 
 class Words(NamedTuple):

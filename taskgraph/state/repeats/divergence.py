@@ -19,12 +19,12 @@ import re
 import time
 from collections.abc import Collection
 from enum import IntEnum
-from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.core.protocol.paths import differing, matches
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.comparing.clocks import is_name_of_time, times_among
 from taskgraph.state.comparing.excerpts import SAMPLED, UNREAD, UNREADABLE, Excerpt, Excerpts, changed
 

@@ -16,11 +16,12 @@ import weakref
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import cache, partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from taskgraph.core.system.origin import own_work
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.comparing.excerpts import SAMPLED, UNREADABLE, Excerpt, Excerpts, excerpts_of
 from taskgraph.state.objects import seeds
 from taskgraph.state.outputs import file_events

@@ -25,13 +25,14 @@ import re
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 import numpy as np
 
 from taskgraph.config import Inputs
 from taskgraph.core.checkpoints.inputs import describe
 from taskgraph.core.system.volatile import stamp_of_run
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.comparing.clocks import Times, is_reading, times_among
 from taskgraph.state.finding.digest import Prints
 from taskgraph.state.finding.entries import Entry, Missing, Slot, entries_of

@@ -10,8 +10,9 @@ from __future__ import annotations
 import itertools
 import operator
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.finding.walk import MANY
 from taskgraph.state.objects.kinds import DICT, SEQUENCE
 from taskgraph.state.registry.kind import Kind

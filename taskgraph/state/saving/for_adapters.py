@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial, wraps
-from typing import Any, NamedTuple
+from typing import Any
 
 from numpy.typing import NDArray
 
@@ -21,6 +21,7 @@ from taskgraph.core.system.causes import Cause, fault_judges
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import WITH_OWN_FILES, imported
 from taskgraph.core.tasks.device_memory import portable_reducers
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 from taskgraph.state.comparing.contents import COMPARED_BY
 from taskgraph.state.objects import random_state

@@ -10,8 +10,9 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import Any
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.registry.adapter import libraries
 from taskgraph.state.saving.sources import innermost, within_source
 

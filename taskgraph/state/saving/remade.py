@@ -10,11 +10,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import is_of_program
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.comparing.contents import Cache, ContentReader
 from taskgraph.state.finding.entries import MOST_ITEMS, Entry, Shortcuts, Slot, assign, delete, entries_of
 from taskgraph.state.objects.internals import compiled_bytes

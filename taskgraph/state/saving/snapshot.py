@@ -26,12 +26,13 @@ import sys
 import types
 import weakref
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from taskgraph import thresholds
 from taskgraph.core.protocol.paths import differing
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import TaskgraphError
 from taskgraph.garbage import without_collections
 from taskgraph.state.cpython.flow import code_within, rebound_after

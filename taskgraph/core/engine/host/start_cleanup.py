@@ -13,7 +13,6 @@ import re
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import NamedTuple
 
 from taskgraph.core.system.files import read_process, write_process
 from taskgraph.core.system.host_directory import machine
@@ -21,6 +20,7 @@ from taskgraph.core.system.launcher import launchers
 from taskgraph.core.system.mpi_files import LeftFile, mpi_files, remove_own_segments, unused_segments
 from taskgraph.core.system.processes import Process, alive, killed_with_parent
 from taskgraph.core.system.user_directory import make_in_user_directory, remove_if_empty, user_files
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import TaskgraphError, UsageError
 
 _NOTE = re.compile(r"starting\.\d+")

@@ -11,7 +11,6 @@ import sys
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import NamedTuple
 
 from taskgraph.config import Config, variable_of
 from taskgraph.core.system import ucx
@@ -23,7 +22,7 @@ from taskgraph.core.system.survival import ASKED, OVER_UCX, ULFM, Survival, has_
 from taskgraph.core.system.ulfm_settings import make_safe
 from taskgraph.core.system.waiter import obstacles
 from taskgraph.core.system.waiter.stage import Stage
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.errors import UsageError
 
 PROGRAM = os.path.join(os.path.dirname(os.path.abspath(__file__)), "__main__.py")

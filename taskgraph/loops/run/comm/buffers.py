@@ -14,11 +14,12 @@ import reprlib
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import accumulate
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 from taskgraph.loops.run.comm.constants import in_place
 from taskgraph.loops.run.comm.dlpack import exported_by_dlpack

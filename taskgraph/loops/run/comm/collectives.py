@@ -22,12 +22,13 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from taskgraph import thresholds
 from taskgraph._native.memory.compact import is_short
 from taskgraph._native.messaging.comm import Placeholder
 from taskgraph.core.protocol.reduction_tree import Node, joins, middle_of
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import Rank, TaskId
 from taskgraph.loops.run.comm.operations import Combine
 

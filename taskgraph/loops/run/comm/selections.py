@@ -9,11 +9,12 @@ from __future__ import annotations
 import pickle
 from collections.abc import Sequence
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 from taskgraph.loops.run.comm.buffers import BufferMessage, divide, fill, memory, split
 from taskgraph.loops.run.comm.constants import loaded

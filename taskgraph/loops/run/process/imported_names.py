@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import types
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.cpython.names import read_by_module, targets_of_import
 
 MISSING: Any = object()

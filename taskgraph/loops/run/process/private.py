@@ -18,13 +18,14 @@ import time
 from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from taskgraph._native.state.interpreter import exchange
 from taskgraph._native.state.objects import Seen, may_have_changed
 from taskgraph.core.system.once import shared_logger
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.state.objects.comparison import is_same

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import types
 from collections.abc import Callable, Container, Mapping
-from typing import NamedTuple
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.finding.walk import STATE, Objects, Rules, walk
 from taskgraph.state.registry.attributes import ATOMS
 from taskgraph.state.registry.kind import Kind

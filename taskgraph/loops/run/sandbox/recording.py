@@ -25,13 +25,14 @@ from collections.abc import Callable, Iterator, Mapping
 from copy import copy
 from datetime import date, datetime
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 
 from taskgraph.core.system.file_clock import is_ambiguous
 from taskgraph.core.system.memory_file import memory_file
 from taskgraph.core.system.origin import frame_of_program, own_work
+from taskgraph.data_classes import NamedTuple
 from taskgraph.ids import TaskId
 from taskgraph.loops.run.sandbox.file_times import made_at
 from taskgraph.loops.run.sandbox.undone_files import is_hidden, is_hiding, look_for, make_again, place_of

@@ -21,11 +21,12 @@ import stat
 import threading
 import time
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 from taskgraph.core.system.file_clock import latest, wait_until_later
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import frame_of_program
+from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 from taskgraph.loops.run.sandbox.file_times import made_at, made_here_at
 from taskgraph.state.outputs import file_events

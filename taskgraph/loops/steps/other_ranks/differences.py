@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import collections
 from collections.abc import Iterable
-from typing import NamedTuple
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.loops.steps.other_ranks.names import plain_name, variable_of
 
 _MOST_LINES = 12

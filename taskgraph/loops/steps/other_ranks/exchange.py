@@ -7,12 +7,13 @@ import functools
 import math
 import operator
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
+from taskgraph.data_classes import NamedTuple
 from taskgraph.loops.steps.meetings import Meetings
 from taskgraph.loops.steps.other_ranks import slabs
 from taskgraph.loops.steps.other_ranks.claims import Claims

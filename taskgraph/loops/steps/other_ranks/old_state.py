@@ -13,11 +13,12 @@ import re
 import types
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from taskgraph.core.system.origin import is_of_program
+from taskgraph.data_classes import NamedTuple
 from taskgraph.loops.resume.marks import Mark
 from taskgraph.loops.steps.other_ranks.registered import array_in
 from taskgraph.loops.steps.other_ranks.slabs import shape_in

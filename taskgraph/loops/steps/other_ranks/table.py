@@ -16,7 +16,9 @@ anything else                                       a refusal
 from __future__ import annotations
 
 from enum import Enum, IntEnum, auto
-from typing import Literal, NamedTuple
+from typing import Literal
+
+from taskgraph.data_classes import NamedTuple
 
 Drawn = Literal["refuse", "keep"] | None
 """What to do about data that may have been drawn anew, as in `state.saving.edits`. None: it cannot have been."""

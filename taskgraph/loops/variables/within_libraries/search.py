@@ -20,12 +20,12 @@ from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import field
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from taskgraph.core.system.origin import is_of_program
-from taskgraph.data_classes import dataclass
+from taskgraph.data_classes import NamedTuple, dataclass
 from taskgraph.loops.variables.within_libraries.variable import MISSING, AnyAttributes, Attribute, Option, guessed
 from taskgraph.state.cpython.use import Use, use_of
 from taskgraph.state.objects.kinds import is_data

@@ -16,13 +16,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.core.system.memory_maps import MemoryMap, memory_maps
 from taskgraph.core.system.origin import is_library, own_work
+from taskgraph.data_classes import NamedTuple
 from taskgraph.state.objects.kinds import LOWEST_ADDRESS
 
 _GENERATED_NAMES = re.compile(
