@@ -216,9 +216,9 @@ class OpenFile(NamedTuple):
     needs_inode: bool = False
 
 
-def instances_of(cls: type) -> list[Any]:
-    """Return all instances of `cls` and of its subclasses. The class must be written in Python."""
-    classes = [cls]
+def instances_of(cls: type, *others: type) -> list[Any]:
+    """Return all instances of some classes and of their subclasses. The classes must be written in Python."""
+    classes = [cls, *others]
     for one in classes:
         classes += type.__subclasses__(one)
     return [one for one in gc.get_referrers(*classes) if type(one) in classes]
