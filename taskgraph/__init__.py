@@ -81,8 +81,6 @@ __all__ = [
 __version__ = "0.1.0"
 
 _LOADED_AT_ONCE = {
-    "taskgraph.core.base_job": ("TaskBuilder",),
-    "taskgraph.graph.job": ("Job",),
     "taskgraph.state.saving.register": ("Marker", "register", "register_global", "scratch"),
     "taskgraph.state.registry.layouts": ("split",),
     "taskgraph.state.registry.own_device": ("device",),
@@ -95,6 +93,8 @@ _LOADED_AT_ONCE = {
 """The public names of each module."""
 
 _LOADED_ON_USE = {
+    "taskgraph.core.base_job": ("TaskBuilder",),
+    "taskgraph.graph.job": ("Job",),
     "taskgraph.core.checkpoints.loading": ("load_checkpoint",),
     "taskgraph.graph.topology": ("topology",),
     "taskgraph.loops.steps.api": ("on_commit", "protect", "resuming", "steps"),

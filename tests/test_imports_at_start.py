@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 import zipfile
@@ -64,12 +65,48 @@ job.start()
 
 @pytest.mark.parametrize(
     ("script", "unused"),
-    [(SHORT_GRAPH, "gzip"), ("import taskgraph as tg\nfor step in tg.steps(2): pass", "taskgraph.graph.definition")],
+    [(SHORT_GRAPH, "gzip"), ("import taskgraph as tg\nfor step in tg.steps(2): pass", "taskgraph.graph")],
     ids=["graph", "loop"],
 )
 def test_a_short_script_does_not_import_what_it_does_not_use(tmp_path, script, unused):
     (tmp_path / "short.py").write_text(script)
     assert not imported_by("short.py", cwd=tmp_path) & {unused, "fsspec", "numpy.ma", "multiprocessing.pool"}
+
+
+def ours_among(modules, *prefixes):
+    return {name for name in modules if name.startswith(tuple(f"taskgraph.{prefix}" for prefix in prefixes))}
+
+
+def test_the_import_alone_loads_no_kind_of_job():
+    """The workers of pools and of loaders run no job, but import the package."""
+    modules = imported_by("-c", "import taskgraph")
+    assert not ours_among(modules, "graph", "core.base_job", "core.watch", "core.stored.same_name", "core.replicas")
+
+
+WHAT_IS_LOADED = """
+import json, sys, typing
+
+def is_slow_to_define(cls):
+    if hasattr(cls, "__dataclass_params__"):
+        return cls.__dataclass_params__.init
+    return hasattr(cls, "_fields") and typing.ForwardRef in map(type, cls.__annotations__.values())
+
+ours = [module for name, module in sys.modules.items() if name.startswith("taskgraph.")]
+classes = {one for module in ours for one in vars(module).values() if isinstance(one, type)}
+slow = [one.__name__ for one in classes if one.__module__.startswith("taskgraph.") and is_slow_to_define(one)]
+if job.is_main:
+    print(json.dumps([list(sys.modules), slow]))
+"""
+
+
+def test_the_rank_of_a_graph_loads_no_other_kind_of_program_and_few_classes_that_are_slow_to_define(mpirun):
+    done = mpirun.run(SHORT_GRAPH + WHAT_IS_LOADED, ranks=2)
+    modules, slow = json.loads(done.stdout)
+    assert "taskgraph.core.rank.rank" in modules
+    assert not ours_among(modules, "loops.steps", "loops.run", "loops.resume", "loops.variables", "pools", "training")
+    assert not ours_among(modules, "cli", "testing", "launch.supervisor", "core.engine.keeper.keeper")
+    assert not {"fsspec", "psutil", "click", "rich", "etcd3", "importlib.metadata", "multiprocessing"} & {*modules}
+    assert len(slow) <= 30, "use taskgraph.data_classes"
 
 
 def test_a_waiter_imports_little_more_than_ctypes():

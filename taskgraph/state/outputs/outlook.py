@@ -20,7 +20,6 @@ from pathlib import Path
 
 from taskgraph.config import from_environment
 from taskgraph.core.stored.default_entry import entries_of_script
-from taskgraph.core.stored.same_name import numbered
 from taskgraph.core.system.driver_source import shown_config, shows_steps
 from taskgraph.core.system.host_answers import once_on_host
 from taskgraph.core.system.origin import is_of_program, own_work
@@ -111,7 +110,9 @@ def _has_entries(place: str) -> bool:
 
 
 def _outlook_from_checkpoints(environ: Mapping[str, str]) -> Outlook:
-    from taskgraph.core.checkpoints.loading import ranks_of_checkpoint  # lazy: few programs get this far
+    # Few programs get this far, and a process without a job, such as a worker of a pool, needs neither.
+    from taskgraph.core.checkpoints.loading import ranks_of_checkpoint
+    from taskgraph.core.stored.same_name import numbered
 
     if (config := shown_config(sys.orig_argv, environ)) is None:
         return Outlook.MAY_RESUME
