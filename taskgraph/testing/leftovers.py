@@ -24,7 +24,7 @@ from taskgraph.core.system.files import read_process
 from taskgraph.core.system.listing import matching
 from taskgraph.core.system.memory_maps import memory_maps
 from taskgraph.core.system.mpi_files import lone_sessions
-from taskgraph.core.system.processes import alive
+from taskgraph.core.system.processes import Process, alive, read_stat
 from taskgraph.core.system.waiter.fork import PROGRAM as WAITER
 
 MARKER = "SPMD_JOB"
@@ -56,11 +56,11 @@ def processes(marker: str, session: int | None = None) -> list[LeftProcess]:
     Parameters
     ----------
     marker
-        The job's value of `MARKER`.
+        The value of `MARKER` of a job that began after this process.
     session
         The session of the job, which is the pid of its launcher.
     """
-    everyone = list(_everyone())
+    everyone = list(_everyone(since=Process.current().start))
     found = {one.pid for one in everyone if one.marker == marker or one.session == session}
     while True:
         more = {one.pid for one in everyone if one.parent in found} - found
@@ -190,17 +190,17 @@ def _owner(name: str) -> int | None:
     return process.pid if process is not None and alive(process) else None
 
 
-def _everyone() -> Iterator[LeftProcess]:
+def _everyone(since: int = 0) -> Iterator[LeftProcess]:
+    """Yield the live processes that began at or after a clock tick. The others are many, and cost only one read."""
     for pid in psutil.pids():
+        if (stat := read_stat(pid)) is None or stat.start < since or stat.state in "ZX":  # only an exit status is left
+            continue
         # The process has ended meanwhile, or belongs to another user.
         with suppress(psutil.Error, FileNotFoundError, ProcessLookupError, PermissionError):
             process = psutil.Process(pid)
-            with process.oneshot():
-                if process.status() in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD):  # only its exit status is left
-                    continue
-                environ, parent, command = process.environ(), process.ppid(), " ".join(process.cmdline())
+            environ, command = process.environ(), " ".join(process.cmdline())
             rank = next((int(environ[name]) for name in _RANK_VARIABLES if environ.get(name, "").isdigit()), None)
-            yield LeftProcess(pid, parent, os.getsid(pid), environ.get(MARKER), rank, command)
+            yield LeftProcess(pid, stat.parent, os.getsid(pid), environ.get(MARKER), rank, command)
 
 
 def _open_files(pid: int) -> Iterator[str]:
