@@ -1,7 +1,7 @@
 # make help   this list
 # make demo   set up .venv, then kill a rank of two programs: a graph, and a script with tg.steps
 # make test   set up .venv, then pass the linters, the types and the quick tests; needs neither root nor PyTorch
-# make test-rest     the other tests: most MPI jobs, and those with PyTorch
+# make test-rest     the other tests: most MPI jobs, those with PyTorch, and a small part of the soak. DAILY_PART=5: that part
 # make test-all      both of these
 # make build  set up .venv and compile; done by all of the above, and quick when nothing changed
 # make lint   ruff check, ruff format --check and cython-lint
@@ -9,7 +9,7 @@
 # make tests  only the quick tests
 # make docs   the manual as a site, in build/docs
 # make pictures      the pictures of the manual, from real jobs; needs Chromium
-# make soak-test     the long series and additional cases, which `make test-all` leaves out. PART=3: one of its 32 parts
+# make soak-test     the long series and additional cases, of which `make test-all` runs only a few. PART=3: one of its 32 parts
 # make kills-test    2,000 random programs without failures, 400 with kills, and 40 large ones with kills; needs 20 GB
 # make branches-test the branches of the compiled engine that random programs miss; tests/kills/branches.toml must list them
 # make asan-test     random programs, with and without kills, under AddressSanitizer; needs gcc
@@ -52,7 +52,8 @@
 # make constraints   pin the packages to the versions in .venv; run it after `make clean test-all PINS=`
 # make clean  remove what was made here
 #
-# JOBS is the number of files of tests that run at a time; with JOBS=0 they run in the process of pytest.
+# JOBS is the number of files of tests that run at a time; with JOBS=0 they run in the process of pytest. LAB_JOBS is
+# that number for the clusters and for pythons-test. PYTEST_ADDOPTS=--write-durations updates the table that orders the files.
 # Tests use fixed seeds and pinned packages. SEEDS=random draws new seeds; an empty PINS= takes the newest packages.
 # EXAMPLES is the percentage of their examples that property tests draw: 30, and 100 in the soak tests.
 # PYTHONS="3.12 3.14" chooses the versions for pythons-test, wheels and wheel-test.
@@ -87,10 +88,13 @@ TORCH := torch==2.16.0
 # Only the packages of the tests get it. The others leave it to Python, which compiles only the files that are imported.
 COMPILE_PACKAGES := python -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib || true
 
-JOBS := 2
-PYTEST := python -m pytest -W error -n $(JOBS) --dist loadfile -p tests.helpers.checkout
+# One more than a small machine has cores, since a job also waits: for a lease, a signal or a launcher.
+JOBS := 3
+PYTEST := python -m pytest -q -W error -o console_output_style=classic -p tests.helpers.checkout -p tests.helpers.parts \
+    -p tests.helpers.by_file --jobs $(JOBS)
 # Each process builds a cluster of its own, in which the tests mostly wait.
-LAB_TESTS := python -m pytest -W error -n $(JOBS)
+LAB_JOBS := 2
+LAB_TESTS := python -m pytest -W error -n $(LAB_JOBS)
 
 .PHONY: build help demo test test-rest test-all lint types tests soak-test kills-test branches-test asan-test torch-test libraries-test gpu-test cluster-test scale-test \
     slurm-test nfs-test storage-test verbs-test open-mpi-6-test mpich-cluster-test kubernetes-test pythons-test etcd-test wheels wheel-test browser-test docs pictures constraints clean
@@ -119,8 +123,12 @@ test: build $(VENV)/.extra-test
 	@$(MAKE) --no-print-directory --jobs 2 --output-sync types lint
 	@$(MAKE) --no-print-directory tests
 
+# The part of the soak follows the day of the commit. So a failure shows again in the next run, until it is mended.
+DAILY_PARTS := 128
+DAILY_PART = $(shell echo $$(( $$(git log -1 --format=%ct 2> /dev/null || date +%s) / 86400 % $(DAILY_PARTS) + 1 )))
+
 test-rest: build $(VENV)/.torch
-	$(PYTEST) -m 'not quick and not soak and not useradd'
+	$(PYTEST) -m 'not quick and (not soak or in_part) and not useradd' --part=$(DAILY_PART)/$(DAILY_PARTS)
 
 test-all:
 	@$(MAKE) --no-print-directory test
@@ -146,8 +154,8 @@ soak-test: build $(VENV)/.torch
 	@failed=; \
 	for part in $(PART); do \
 	    echo "== part $$part of $(PARTS)"; \
-	    EXAMPLES=$${EXAMPLES:-100} $(PYTEST) -m '(soak or hypothesis) and not useradd' --durations=10 \
-	        -p tests.helpers.parts --part=$$part/$(PARTS) || { [ $$? = 1 ] || exit; failed+=" $$part"; }; \
+	    EXAMPLES=$${EXAMPLES:-100} $(PYTEST) -m '(soak or hypothesis) and in_part and not useradd' --durations=10 \
+	        --part=$$part/$(PARTS) || { [ $$? = 1 ] || exit; failed+=" $$part"; }; \
 	done; \
 	[ -z "$$failed" ] || { echo "failed parts:$$failed"; exit 1; }
 
@@ -263,7 +271,7 @@ ON_STAND_IN := $(patsubst %,tests/core/checkpoints/test_%.py,checkpoint_store ch
 storage-test: build $(VENV)/.extra-test
 	python -c 'from tests.storage import stand_in; stand_in.built()'
 	python -m pytest -W error -m '' -s tests/storage
-	python -m tests.storage.stand_in -W error -n $(JOBS) $(ON_STAND_IN)
+	python -m tests.storage.stand_in -W error -n $(LAB_JOBS) $(ON_STAND_IN)
 
 verbs-test: build $(VENV)/.extra-test
 	python buildsystem/build_verbs_guest.py build/verbs
@@ -300,7 +308,7 @@ browser-test: docs $(VENV)/.extra-test $(VENV)/.extra-browser-test
 	python -m pytest -W error tests/browser
 
 pythons-test:
-	JOBS=$(JOBS) PIP_CONSTRAINT=$(PINS) buildsystem/test-pythons.sh build/pythons
+	JOBS=$(LAB_JOBS) PIP_CONSTRAINT=$(PINS) buildsystem/test-pythons.sh build/pythons
 
 etcd-test: export PATH := $(CURDIR)/build/etcd/bin:$(PATH)
 etcd-test: export OMPI_MCA_mpi_yield_when_idle := 1

@@ -22,8 +22,6 @@ def paths_in(root: Path) -> set[Path]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtestloop(session: pytest.Session) -> Generator[None, object, object]:
-    if hasattr(session.config, "workerinput"):  # the main process of xdist looks once for all
-        return (yield)
     before = paths_in(session.config.rootpath)
     result = yield
     if new := paths_in(session.config.rootpath) - before:

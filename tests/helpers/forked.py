@@ -22,8 +22,11 @@ LIMIT_S = 60
 OURS = (
     "taskgraph.core.rank.alone",
     "taskgraph.core.stored.stored_run",
+    "taskgraph.graph.definition",
+    "taskgraph.graph.job",
     "taskgraph.loops.run.api",
     "taskgraph.pools.api",
+    "taskgraph.state.inputs.evidence",
 )
 
 

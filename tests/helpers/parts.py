@@ -1,13 +1,15 @@
-"""A plugin that divides the selected tests: ``--part 3/16`` runs the third of each sixteen.
+"""A plugin that divides the tests: ``--part 3/16`` gives the marker ``in_part`` to the third of each sixteen.
 
 Neighbors, such as the cases of a series, take similar times. Dealing them out in turn therefore balances the parts
-without a list of durations.
+without a list of durations. Each file is dealt by itself, so a new test moves none of the other files' tests.
 """
 
 from __future__ import annotations
 
 import argparse
 import re
+import zlib
+from itertools import groupby
 
 import pytest
 
@@ -20,12 +22,19 @@ def _part(text: str) -> tuple[int, int]:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", type=_part, default=(1, 1), metavar="K/N", help="run only this part of the tests")
+    parser.addoption("--part", type=_part, default=(1, 1), metavar="K/N", help="mark this part of the tests as in_part")
 
 
-@pytest.hookimpl(trylast=True)  # after -m and -k have selected
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "in_part: it is in the part that --part names")
+
+
+@pytest.hookimpl(tryfirst=True)  # before -m selects
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     number, parts = config.getoption("part")
-    kept = set(sorted(items, key=lambda item: item.nodeid)[number - 1 :: parts])
-    config.hook.pytest_deselected(items=[item for item in items if item not in kept])
-    items[:] = [item for item in items if item in kept]
+    for file, tests in groupby(
+        sorted(items, key=lambda item: item.nodeid), lambda item: item.nodeid.partition("::")[0]
+    ):
+        for position, item in enumerate(tests, zlib.crc32(file.encode())):
+            if position % parts == number - 1:
+                item.add_marker(pytest.mark.in_part)
