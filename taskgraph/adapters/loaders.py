@@ -2,7 +2,7 @@
 
 from taskgraph.state.comparing.last_item import checksum_of_item
 from taskgraph.state.registry.adapter import Cursor
-from taskgraph.state.saving.for_adapters import lacks_position, register_batching, register_cursor
+from taskgraph.state.saving.for_adapters import lacks_position, register_batching, register_cursor, register_examples
 from taskgraph.state.saving.position import Batching, batching_of
 from taskgraph.state.saving.sources import SourceParts, innermost
 
@@ -16,4 +16,5 @@ __all__ = [
     "lacks_position",
     "register_batching",
     "register_cursor",
+    "register_examples",
 ]

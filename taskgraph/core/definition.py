@@ -184,6 +184,9 @@ class FactSource(Protocol):
     def facts(self) -> JobFacts:
         """Describe the start of the job."""
 
+    def translated(self, stored: JobFacts) -> JobFacts:
+        """Return the facts of an earlier release, or of another Python, with digests of code that can be compared."""
+
     def inherit_files(self) -> list[str]:
         """Count the files that the tasks can use without opening them as the job's. Return the inputs among them."""
 

@@ -25,7 +25,7 @@ from taskgraph.pools.calls import CallOrigin, CallSeries, digest_of
 from taskgraph.pools.definition import PoolDefinition, claim_package
 from taskgraph.pools.executor import PoolExecutor
 from taskgraph.pools.inline import InlineTask
-from taskgraph.pools.messages import KEY_DIGEST
+from taskgraph.pools.messages import KEY_DIGEST, PackedCall
 from taskgraph.pools.program import PoolProgram
 from taskgraph.pools.records import RecordedResults
 from taskgraph.pools.reporter import PoolReporter
@@ -119,8 +119,16 @@ def pool(
         max_tasks_per_child = _checked("max_tasks_per_child", max_tasks_per_child, integer(1))
     job = _PoolJob(name, options)
     claim_package(main, job._config)
-    series = CallSeries(0, CallOrigin(shares_files=False))  # each host would take itself for that of the files
-    packed = None if initializer is None else series.pack(initializer, initargs, {}).call
+
+    def pack_initializer(as_released: bool) -> PackedCall | None:
+        # Without `shares_files`, each host would take itself for that of the files.
+        series = CallSeries(0, CallOrigin(shares_files=False, as_released=as_released))
+        return None if initializer is None else series.pack(initializer, initargs, {}).call
+
+    def salt_of(call: PackedCall | None) -> bytes:
+        return digest_of(repr((job._config.seed, job._config.inputs, call and call.key[: KEY_DIGEST.stop])))
+
+    packed, is_stored = pack_initializer(False), job._config.checkpoint is not None
     load_adapters()
     key = _key_of(job._config.seed if job._has_seed else None)
     generators = random_state.begin_job(seeds.is_seeded())
@@ -135,12 +143,13 @@ def pool(
         retry_failed=bool(_checked("retry_failed", retry_failed, FLAG)),
         seed=job._config.seed,
         key=key,
-        is_stored=job._config.checkpoint is not None,
+        is_stored=is_stored,
         keeps_outdated=job._config.resume == "keep",
         is_strict=bool(job._config.strict),
-        salt=digest_of(repr((job._config.seed, job._config.inputs, packed and packed.key[: KEY_DIGEST.stop]))),
+        salt=salt_of(packed),
+        released_salt=lambda: salt_of(pack_initializer(True)),
         read_later=read_later(),
-        library_settings={} if job._config.checkpoint is None else digests_of_libraries(),
+        library_settings=digests_of_libraries() if is_stored else {},
     )
     budget = _checked("records_mb", records_mb, integer(0)) << 20
     records = RecordedResults(budget, max(job._config.num_tasks, 2), program.digest_of_result)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pickle
 from collections.abc import Iterable, Sequence
+from functools import cached_property
 
 from taskgraph.core.protocol.paths import listed
 from taskgraph.core.record.words import counted
@@ -15,6 +16,7 @@ from taskgraph.pools import messages, sources
 from taskgraph.pools.input_files import changed_file, relative_to
 from taskgraph.pools.program import PoolProgram
 from taskgraph.pools.records import BOUND, FAILED, OUTDATED, SEEDED, CallRecord, RecordedResults
+from taskgraph.pools.settings import digests_of_libraries
 from taskgraph.pools.traits import differences, names_in
 from taskgraph.state.outputs.emptied_files import MOST_FILES
 from taskgraph.state.registry.gaps import Gap, GapReporter
@@ -59,10 +61,11 @@ class Bookkeeper:
         self._forget_run()
         records.begin()
         records.sources, changes = sources.compare(records.sources)
-        settings = program.library_settings
-        changes += [
-            f"the script has changed {one}" for one, old in records.settings.items() if settings.get(one, old) != old
-        ]
+        settings, as_released = program.library_settings, records.python is not None
+        changed = {one for one, old in records.settings.items() if settings.get(one, old) != old}
+        if changed and as_released:
+            changed -= {one for one, _ in digests_of_libraries(as_released=True).items() & records.settings.items()}
+        changes += [f"the script has changed {one}" for one in records.settings if one in changed]
         records.settings = settings
         for record in records:
             if record.flags & OUTDATED and not program.keeps_outdated:
@@ -79,14 +82,19 @@ class Bookkeeper:
         if changes and self._inherited:
             self._explain_outdated(listed(changes, "; "))
         return messages.ExecutorSetup(
-            program.salt,
+            self._released_salt if as_released else program.salt,
             records.width,
             program.is_strict,
             dict(records.files),
             list(emptied),
             self.seeds,
             program.read_later,
+            as_released,
         )
+
+    @cached_property
+    def _released_salt(self) -> bytes:
+        return self._program.released_salt()
 
     @property
     def seeds(self) -> messages.PoolSeeds:

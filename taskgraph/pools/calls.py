@@ -61,7 +61,7 @@ class CallOrigin:
     ----------
     salt
         A digest of what all calls of the job depend on.
-    imported
+    imported, as_released
         See `KeyPickler`.
     keep
         Returns a blob, given its digest and a buffer that may change later.
@@ -79,6 +79,7 @@ class CallOrigin:
 
     salt: bytes = b""
     imported: Collection[str] = ()
+    as_released: bool = False
     keep: Callable[[int, Any], Any] = lambda digest, content: bytes(content)
     settings: Callable[[Iterable[Variable], Collection[str]], PackedCall] | None = None
     read_later: frozenset[Variable] = frozenset()
@@ -299,7 +300,7 @@ class CallSeries:
             travels = array in self._arrays or array in self._mapped  # those of an imported module do not
             return self._blob(array)[0] if travels else self._digests.get(array, pickling.digest_of_array)
 
-        return KeyPickler(digest, self._origin.imported)
+        return KeyPickler(digest, self._origin.imported, as_released=self._origin.as_released)
 
     def _move_to_blob(self, part: CallPart) -> None:
         if isinstance(part.pickled, bytes) and len(part.pickled) >= pickling.LARGE_BYTES:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.file import OBJECTS
@@ -19,6 +19,8 @@ from taskgraph.core.stored.same_name import numbered
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import add_package_of, is_of_program, package_of
 from taskgraph.core.tasks.framework import Framework
+from taskgraph.core.tasks.stored_code import ForeignCode
+from taskgraph.core.tasks.syntax import PYTHON
 from taskgraph.core.tasks.task import Task
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.graph.base_definition import GraphDefinition
@@ -93,12 +95,31 @@ class PoolDefinition(GraphDefinition):
     def _read_checkpoint(self, replica: Replica, store: CheckpointStore, manifest: Manifest) -> Epoch:
         if replica.id == 0:
             self._load(store, manifest)
+            self._check_python(manifest)
         return manifest.name.boundary
 
     def _load(self, store: CheckpointStore, manifest: Manifest) -> None:
         header, _, *rest = store.patiently(partial(_parts_in, store, manifest))
         self._records.load([header, b"", *rest])  # no key vouches for the result of main, which may be edited
         self._records.resume()
+
+    def _check_python(self, manifest: Manifest) -> None:
+        """Refuse the records of an earlier release under another Python. None would match, and all would be dropped."""
+        records = self._records
+        if records.python is None or not any(records):
+            return
+        records.python = records.python or manifest.facts.python
+        if records.python not in ("", PYTHON):
+            raise ForeignCode.of(
+                f"pool {manifest.job!r}, which an earlier version of taskgraph has begun,", records.python
+            )
+        traits = frozenset[Any]().union(*records.traits.values())
+        if not (records.python or self.config.resume == "changed" or self._program.has_code_of(traits)):
+            raise ForeignCode(
+                f"the results of job {manifest.job!r} were recorded with another Python than {PYTHON}, which was not "
+                "noted, or with other source. The saved work is kept: resume it with the Python and the source that "
+                "have saved it, or start from scratch with resume='never'. If you do have these, pass resume='changed'"
+            )
 
 
 def claim_package(main: object, config: Config) -> None:

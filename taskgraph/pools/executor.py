@@ -14,6 +14,7 @@ from typing import Any, NoReturn, TypeVar
 import numpy as np
 
 from taskgraph.core.record.words import counted
+from taskgraph.core.tasks.stored_code import ForeignCode
 from taskgraph.errors import UsageError
 from taskgraph.graph.random_streams import seed_of
 from taskgraph.pools.adapters.multiprocessing import PoolMethods
@@ -61,7 +62,11 @@ class PoolExecutor(PoolMethods):
     def __init__(self, setup: ExecutorSetup, **origin: Any) -> None:
         super().__init__(setup.width)
         self._origin = CallOrigin(
-            salt=setup.salt, imported=frozenset(own_modules()), read_later=setup.read_later, **origin
+            salt=setup.salt,
+            as_released=setup.as_released,
+            imported=frozenset(own_modules()),
+            read_later=setup.read_later,
+            **origin,
         )
         self._numbers = itertools.count()
         self._is_shut_down = False
@@ -240,6 +245,8 @@ class PoolExecutor(PoolMethods):
                 self._findings.report(gap)
             result = load_result(outcome.value, submission.classes)
         except Exception as error:
+            if isinstance(error, ForeignCode):  # it must not pass for a failure of the call
+                self._mistake = self._mistake or error
             future.set_exception(error)
         else:
             future.set_result(result)

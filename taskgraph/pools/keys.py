@@ -7,6 +7,7 @@ difference merely repeats a call. The digest is that of a pickle, which is never
   are. File names and line numbers do not count.
 - A library's functions and classes count by their name and the library's version.
 - Whatever differs between processes is left out: the identity of strings, the order of sets, cloudpickle's class ids.
+- So is what differs between versions of Python, as far as that is known. Earlier releases have hashed it.
 
 Checkpoints store these digests, so any change to what is hashed costs users their recorded results.
 """
@@ -18,7 +19,9 @@ import pickle
 import sys
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from enum import Enum
 from functools import lru_cache
+from pathlib import PurePath
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
@@ -30,22 +33,21 @@ import xxhash
 from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.core.system.volatile import is_start_time
+from taskgraph.core.tasks.syntax import digest_of_code, plain_name
 from taskgraph.old_paths import name_in_digests
 from taskgraph.pools.adapters.identities import CONTENTS
 from taskgraph.pools.generators import codes_within, seeded_by
 from taskgraph.pools.messages import Variable
-from taskgraph.pools.pickling import SCALARS, global_generator, is_importable, is_large_array, order_of
+from taskgraph.pools.pickling import CACHED_FUNCTION, SCALARS, global_generator, is_importable, is_large_array, order_of
 from taskgraph.pools.traits import trait
 from taskgraph.state.cpython.names import globals_assigned, globals_read, modules_imported, read_by_module
-
-_INCIDENTAL = frozenset({"__dict__", "__weakref__", "_abc_impl", "__slotnames__", "__firstlineno__"})
-"""Attributes that Python adds to a class for its own use."""
+from taskgraph.state.source import released_digests
+from taskgraph.state.source.classes import content_of_class, plain_annotations
 
 
 class _Code(NamedTuple):
-    """The digest of a function's code, the global variables that it reads, and all its names and strings."""
+    """The global variables that a function's code reads, and all its names and strings."""
 
-    digest: bytes
     variables: tuple[str, ...]
     words: frozenset[str]
     assigns_globals: bool
@@ -53,22 +55,10 @@ class _Code(NamedTuple):
 
 @lru_cache(4096)
 def _analyze(code: CodeType) -> _Code:
-    variables = {name for name, _ in globals_read(code)} | read_by_module(code)
-    words, constants = set(code.co_names), list[object]()
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            inner = _analyze(constant)
-            variables.update(inner.variables)
-            words.update(inner.words)
-            constants.append([inner.digest])
-        else:
-            constants.append(sorted(map(repr, constant)) if isinstance(constant, frozenset) else constant)
-    words.update(constant for constant in constants if isinstance(constant, str))
-    signature = code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount, code.co_flags
-    names = code.co_names, code.co_varnames, code.co_freevars, code.co_cellvars
-    text = repr((sys.version_info[:2], code.co_code, code.co_exceptiontable, constants, signature, names))
-    assigns_globals = any(map(globals_assigned, codes_within(code)))
-    return _Code(xxhash.xxh3_128_digest(text.encode()), tuple(sorted(variables)), frozenset(words), assigns_globals)
+    codes = list(codes_within(code))
+    variables = {name for one in codes for name in (*(name for name, _ in globals_read(one)), *read_by_module(one))}
+    words = frozenset(word for one in codes for word in (*one.co_names, *one.co_consts) if isinstance(word, str))
+    return _Code(tuple(sorted(variables)), words, any(map(globals_assigned, codes)))
 
 
 _traits_of_code = WeakKeyDictionary[CodeType, list[tuple[str, str, str]]]()
@@ -77,7 +67,7 @@ _traits_of_code = WeakKeyDictionary[CodeType, list[tuple[str, str, str]]]()
 def _traits_of(function: FunctionType) -> list[tuple[str, str, str]]:
     code = function.__code__
     if code not in _traits_of_code:
-        traits = [trait("code", code.co_qualname, _analyze(code).digest)]
+        traits = []
         with suppress(Exception):  # a module may compute its attributes
             traits += [trait("package", one.__name__.partition(".")[0]) for one in modules_imported(codes_within(code))]
             traits += [trait("seeds", name) for name in seeded_by(function)]
@@ -104,6 +94,8 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
         Returns the digest of a large array's bytes.
     imported
         The program's modules that a function may import by itself, and whose variables the driver may have changed.
+    as_released
+        Whether to compute what earlier releases did, which holds only for this version of Python.
 
     Attributes
     ----------
@@ -119,10 +111,12 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
         Whether any of its functions assigns a global variable.
     """
 
-    def __init__(self, digest_of_array: Callable[[Any], int], imported: Collection[str] = ()) -> None:
+    def __init__(
+        self, digest_of_array: Callable[[Any], int], imported: Collection[str] = (), *, as_released: bool = False
+    ) -> None:
         self._hash = xxhash.xxh3_128()
         super().__init__(SimpleNamespace(write=self._hash.update), protocol=5)
-        self._digest_of_array, self._imported = digest_of_array, imported
+        self._digest_of_array, self._imported, self._as_released = digest_of_array, imported, as_released
         self.words: set[str] = set()
         self._strings: set[str] = set()
         self._modules: dict[str, ModuleType] = {}
@@ -164,6 +158,7 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def _surroundings(self) -> list[object]:
         packages = {name.partition(".")[0] for name in self._libraries} - {"taskgraph", "cloudpickle"}
+        packages -= set() if self._as_released else sys.stdlib_module_names
         found: list[object] = [_version_of(name) for name in sorted(packages)]
         for name in packages - sys.stdlib_module_names:
             self.traits |= {trait("package", name), trait("version", name, _version_of(name))}
@@ -206,25 +201,33 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if issubclass(cls, ModuleType):
             return self._module(value)
         if cls is CodeType:
-            return _described_by(_analyze(value).digest)
+            return _described_by(self._digest_of_code(value))
+        if issubclass(cls, Enum) and not self._as_released:
+            return _described_by(cls, value.name, value.value)
+        if issubclass(cls, PurePath) and cls.__module__.startswith("pathlib") and not self._as_released:
+            return _described_by(repr(value))
         if cls is TypeVar:
             return _described_by(repr(value))
         if (content := CONTENTS.get((cls.__module__, cls.__name__))) is not None:
             return _described_by(cls, content(value))
         return global_generator(value) or self._object(value)
 
+    def _digest_of_code(self, code: CodeType) -> bytes:
+        return released_digests.of_call(code) if self._as_released else digest_of_code(code).encode()
+
     def _function(self, function: FunctionType) -> Any:
-        code = _analyze(function.__code__)
+        code, digest = _analyze(function.__code__), self._digest_of_code(function.__code__)
+        name = function.__qualname__ if self._as_released else plain_name(function.__qualname__)
         self.words |= code.words
-        self.traits.update(_traits_of(function))
+        self.traits.update(_traits_of(function), [trait("code", function.__code__.co_qualname, digest)])
         self.assigns_globals |= code.assigns_globals
         return _described_by(
-            f"{function.__module__} {function.__qualname__} {function.__name__} {code.digest.hex()}",
+            f"{function.__module__} {name} {function.__name__} {digest.hex()}",
             self._variables(function.__globals__, code.variables),
             function.__closure__,
             function.__defaults__,
             function.__kwdefaults__,
-            _annotations_of(function),
+            _annotations_of(function, as_released=self._as_released),
             vars(function),
         )
 
@@ -239,8 +242,7 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
     def _class(self, cls: type) -> Any:
         if cls.__module__ == "builtins" and not cls.__flags__ & 1 << 9:  # no heap type: NoneType, for example
             return _described_by(repr(cls))
-        attributes: dict[str, Any] = {"__annotations__": {}, **vars(cls)}  # Python creates that one on first use
-        content = [(name, attributes[name]) for name in sorted(attributes.keys() - _INCIDENTAL)]
+        content = released_digests.of_class_in_call(cls) if self._as_released else content_of_class(cls)
         return _described_by(cls.__name__, type(cls), cls.__bases__, content)
 
     def _module(self, module: ModuleType) -> Any:
@@ -264,14 +266,17 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return _described_by(type(value), getattr(value, "__dict__", None))
         if isinstance(reduced, str) and not is_of_program(module := getattr(value, "__module__", None)):
             self._libraries.add(str(module))
+        elif type(value) is CACHED_FUNCTION and not self._as_released:
+            own = {name: one for name, one in vars(value).items() if name[:2] != "__" and name != "cache_parameters"}
+            return _described_by(reduced, value.cache_parameters(), value.__wrapped__, own)
         elif isinstance(reduced, str):
             return _described_by(reduced, type(value), getattr(value, "__dict__", None))  # such as a cached function
         return reduced
 
 
-def _annotations_of(function: FunctionType) -> object:
+def _annotations_of(function: FunctionType, *, as_released: bool) -> object:
     try:
-        return function.__annotations__
+        return function.__annotations__ if as_released else plain_annotations(function.__annotations__)
     except Exception:  # Python 3.14 evaluates them only now, and they may name what only a type checker imports
         return getattr(function, "__annotate__", None)
 

@@ -189,6 +189,8 @@ class ExecutorSetup(NamedTuple):
         What the random numbers follow from.
     read_later
         The variables that the script reads after the pool.
+    as_released
+        Whether the keys have to match those that an earlier release has recorded.
     """
 
     salt: bytes
@@ -198,6 +200,7 @@ class ExecutorSetup(NamedTuple):
     emptied: list[str]
     seeds: PoolSeeds
     read_later: frozenset[Variable]
+    as_released: bool = False
 
 
 class MainSetup(NamedTuple):

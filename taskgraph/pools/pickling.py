@@ -1,6 +1,7 @@
 """Pickle calls and their results for another process, on top of cloudpickle.
 
-Recorded results name `_class_of_call` and `_generator`, so these two functions must stay here.
+Recorded results name `_class_of_call` and `_generator`, so these two functions must stay here. They also name
+`taskgraph.core.tasks.stored_code.load_code`.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import numpy as np
 import xxhash
 
 from taskgraph.core.tasks.pickled_names import Unpickler, is_at_module_level, load_stored
+from taskgraph.core.tasks.stored_code import reduce_code
 from taskgraph.pools.generators import is_own_generator
 from taskgraph.pools.host_blobs import OpenBlob
 from taskgraph.pools.memmaps import PlaceInFile, lock_copy, place_of, reopen, stands_for_file
@@ -285,7 +287,9 @@ class ResultPickler(_Pickler):
         self._positions = {id(cls): index for index, cls in enumerate(classes)}
 
     def reducer_override(self, value: Any) -> Any:
-        """Replace the call's classes."""
+        """Replace the call's classes, and prepare code for another Python, which may find the result in a record."""
+        if type(value) is CodeType:
+            return reduce_code(value)
         if id(value) in self._positions:
             return _class_of_call, (self._positions[id(value)],)
         return super().reducer_override(value)

@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from functools import cached_property
 from typing import Any
 
+from taskgraph.core.tasks.syntax import PYTHON
 from taskgraph.data_classes import dataclass
 from taskgraph.graph.generators import JobKey
 from taskgraph.pools import places
@@ -17,7 +18,16 @@ from taskgraph.pools.executor import PoolExecutor
 from taskgraph.pools.generators import OWN
 from taskgraph.pools.host_blobs import SHARED_BYTES, HostBlobs
 from taskgraph.pools.keys import KeyPickler
-from taskgraph.pools.messages import ExecutorSetup, MainSetup, PackedCall, Place, PoolSeeds, Variable, WorkerSetup
+from taskgraph.pools.messages import (
+    ExecutorSetup,
+    MainSetup,
+    PackedCall,
+    Place,
+    PoolSeeds,
+    Traits,
+    Variable,
+    WorkerSetup,
+)
 from taskgraph.pools.pickling import load_result
 from taskgraph.pools.running import has_joblib, without_forks
 from taskgraph.pools.settings import pack_script
@@ -46,6 +56,8 @@ class PoolProgram:
         Whether the job has checkpoints.
     salt
         A digest of what all calls depend on: the seed, the inputs and the initializer.
+    released_salt
+        Returns the same as earlier releases have computed it.
     read_later
         The variables that the script reads after the pool.
     library_settings
@@ -64,6 +76,7 @@ class PoolProgram:
     is_strict: bool
     is_stored: bool
     salt: bytes
+    released_salt: Callable[[], bytes]
     read_later: frozenset[Variable]
     library_settings: dict[str, str]
 
@@ -122,6 +135,15 @@ class PoolProgram:
         pickler = KeyPickler(lambda array: 0, own_modules())
         pickler.digest(self.main)
         return pickler
+
+    def has_code_of(self, traits: Traits) -> bool:
+        """Return False if no function in the traits of an earlier release has the bytecode that it has now."""
+        if not traits:  # format 1 has none, and comes from a time when only this version was tested
+            return PYTHON == "3.11"
+        pickler = KeyPickler(lambda array: 0, own_modules(), as_released=True)
+        pickler.digest(self.main)
+        stored, own = ({one for one in some if one[0] == "code"} for some in (traits, pickler.traits))
+        return bool(stored & own) or names_in(traits, "code").isdisjoint(names_in(frozenset(own), "code"))
 
     @cached_property
     def _seeded_by_main(self) -> frozenset[str]:

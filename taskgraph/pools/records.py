@@ -49,7 +49,7 @@ _WITH_FILES = 32
 _WITH_DRAWS = 64
 """That line instead has a list: those files, the call's seed, and the generators that it has advanced."""
 
-_FORMAT = 4
+_FORMAT = 5
 _ENTRY = struct.Struct(f"<{KEY_BYTES}sBIQ")
 _ENTRY_OF_FORMAT_1 = struct.Struct("<32sQ")
 _BLOCK = 64 << 10
@@ -91,6 +91,9 @@ class RecordedResults(SavedObjects):
         See `ExecutorSetup`.
     settings
         Digests of the libraries' settings with which they were computed.
+    python
+        The version of Python to which the keys are tied, since an earlier release has begun them. It is empty if that
+        is not known. None: they hold under any version.
     entropy
         The seed of a job whose program has chosen none. None: an earlier release has begun the job, whose calls follow
         ``seed=`` alone.
@@ -113,6 +116,7 @@ class RecordedResults(SavedObjects):
         self.files: dict[str, str] = {}
         self.settings: dict[str, str] = {}
         self.entropy: int | None = None
+        self.python: str | None = None
         self.result = self.passed = b""
         self.run = self._resumed_after = 0
         self.is_saved = True
@@ -129,6 +133,7 @@ class RecordedResults(SavedObjects):
         """Prepare for a run of ``main`` in this process."""
         self._is_in_use, self._expendable = True, None
         self.run += 1
+        self.python = self.python if self._offsets else None
         in_use = {record.key[KEY_TRAITS] for record in self}
         self.traits = {key: traits for key, traits in self.traits.items() if key in in_use}
 
@@ -252,6 +257,7 @@ class RecordedResults(SavedObjects):
             "files": self.files,
             "settings": self.settings,
             "entropy": self.entropy,
+            "python": self.python,
             "run": self.run,
             "resumed_after": self._resumed_after,
             "passed": self.passed.hex(),
@@ -268,6 +274,7 @@ class RecordedResults(SavedObjects):
         self._clear()
         self.width, self.sources, self.result = header["width"], header["sources"], bytes(parts[1])
         self.settings, self.entropy = header.get("settings", {}), header.get("entropy")
+        self.python = header.get("python", "")
         stored = np.frombuffer(parts[3], np.uint8)
         if header["format"] == 1:
             self._convert(stored.data[: header["used"]])

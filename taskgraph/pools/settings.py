@@ -77,12 +77,12 @@ class _SettingHasher(KeyPickler):
         return []
 
 
-def _digest(value: object) -> bytes:
+def _digest(value: object, *, as_released: bool = False) -> bytes:
     if value is MISSING:
         return b""
     if type(value) in (bool, float, type(None)) or (type(value) is int and abs(value) < 1 << 64):
         return repr(value).encode()
-    return _SettingHasher(digest_of_array).digest(value)
+    return _SettingHasher(digest_of_array, as_released=as_released).digest(value)
 
 
 class _SettingPickler(CallPickler):
@@ -147,10 +147,10 @@ def _of_libraries(assigned: Iterable[Place]) -> list[Place]:
     return found + sorted((place for place in assigned if not is_of_program(place[0])), key=repr)
 
 
-def digests_of_libraries() -> dict[str, str]:
+def digests_of_libraries(*, as_released: bool = False) -> dict[str, str]:
     """Return a digest of each setting of a library that may change a result, by its name."""
     found = (place for place in _of_libraries(places.assigned_places()) if place[0] not in WITHOUT_EFFECT)
-    return {places.label_of(place): _digest(value_at(place)).hex() for place in found}
+    return {places.label_of(place): _digest(value_at(place), as_released=as_released).hex() for place in found}
 
 
 def pack_script(keep: _Keep, assigned: Collection[Place], needed: Collection[Place]) -> PackedCall:

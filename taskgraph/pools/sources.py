@@ -26,6 +26,7 @@ from taskgraph.core.system.file_clock import latest
 from taskgraph.core.system.invocation import temporary_directories, without_scratch
 from taskgraph.core.system.origin import distributions_in, name_and_version, possible_modules, source_files
 from taskgraph.core.system.processes import Process
+from taskgraph.core.tasks.syntax import digest_of_tree
 from taskgraph.data_classes import NamedTuple
 from taskgraph.pools.messages import SourceDigests
 
@@ -114,6 +115,8 @@ def _compare_module(name: str, old: str) -> tuple[str, str]:
         content = Path(name if os.path.isabs(name) else _find(name, sys.path) or "").read_bytes()
     except OSError:
         return "", "cannot be found"
+    tree, released, _ = _parse(content)
+    old = old.replace(released, tree)
     for environ in None, os.environb:
         new = _digest_of(content, environ)
         if old == new or (" " not in old and old == _digest_in_format_1(content, environ)):
@@ -188,22 +191,22 @@ class _Reads(NamedTuple):
         return settings
 
 
-_parsed: dict[int, tuple[str, _Reads]] = {}
+_parsed: dict[int, tuple[str, str, _Reads]] = {}
 """By the digest of a file's content. Parsing a large program takes seconds, and each pool looks at all of it."""
 
 
-def _parse(content: bytes) -> tuple[str, _Reads]:
-    """Return the digest of a module's syntax tree, and what it reads."""
+def _parse(content: bytes) -> tuple[str, str, _Reads]:
+    """Return the digest of a module's syntax tree, the one that earlier releases have stored, and what it reads."""
     if (key := xxhash.xxh3_128_intdigest(content)) not in _parsed:
-        tree = content
+        text, digest = content, xxhash.xxh3_128_hexdigest(content)  # a compiled module counts by its bytes
         with suppress(SyntaxError, ValueError, RecursionError), warnings.catch_warnings(action="ignore"):
-            tree = ast.dump(ast.parse(content)).encode()  # a compiled module counts by its bytes
-        _parsed[key] = xxhash.xxh3_128_hexdigest(tree), _Reads.of(tree)
+            text, digest = ast.dump(tree := ast.parse(content)).encode(), digest_of_tree(tree)
+        _parsed[key] = digest, xxhash.xxh3_128_hexdigest(text), _Reads.of(text)
     return _parsed[key]
 
 
 def _digest_of(content: bytes, environ: Mapping[bytes, bytes] | None) -> str:
-    tree, reads = _parse(content)
+    tree, _, reads = _parse(content)
     digest = f"{tree} {xxhash.xxh3_64_hexdigest(reads.settings(None).encode())}"
     if environ is not None:
         digest += f" {xxhash.xxh3_64_hexdigest(without_scratch(reads.settings(environ)).encode())}"

@@ -83,6 +83,7 @@ class TrainerDefinition(GraphDefinition):
         needs = replace(config.needs, takes_other_task_count="if changed", continues_own=False)
         self.config = replace(config, needs=needs)
 
+        self._settings = settings
         self._began: dict[str, int] = {}
         self._objective: Objective | None = None
         attempt = _interrupted.get(process.recipe.optimizers[0])
@@ -135,7 +136,8 @@ class TrainerDefinition(GraphDefinition):
             return TaskDifferences()
         parts = [f"its {part}" for part in self._objective.differences(saved)]
         lengths = _LENGTHS if _LENGTHS in saved else "lengths"
-        if (own.rates, self._began[lengths]) != (began.rates, saved[lengths]):
+        released = self._settings.digests(without="model" if lengths == _LENGTHS else None, as_released=True)
+        if (began.rates, saved[lengths]) not in ((own.rates, self._began[lengths]), released):
             named = [key for key in differing(saved, self._began, only_common=True) if key.startswith(_SETTING)]
             parts += named or ["a setting of its model or its state"]
         drawn = ["its first weights"] if own.weights != began.weights else []

@@ -8,31 +8,31 @@ from __future__ import annotations
 
 import os
 import re
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from types import BuiltinFunctionType, FunctionType, MethodType
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodType
 from typing import NamedTuple
 
 import numpy as np
 import torch
 
 from taskgraph.core.system.invocation import without_scratch
-from taskgraph.core.system.origin import is_of_program
+from taskgraph.core.system.origin import is_of_library, is_of_program
 from taskgraph.core.system.processes import Process
 from taskgraph.core.system.volatile import SteadyTexts
-from taskgraph.state.cpython.flow import code_within, digest_of_code, sets_in
+from taskgraph.core.tasks.syntax import PYTHON, digest_of_code, python_of
+from taskgraph.state.cpython.flow import code_within
+from taskgraph.state.cpython.names import numbers_in
 from taskgraph.state.finding.digest import checksum
+from taskgraph.state.source import released_digests
 from taskgraph.training.holders import ArrayCopy, Elements, GlobalVariable, Holder, StreamPosition
 from taskgraph.training.scan import Scan
 
-_VALUES = "values"
-_CODE = f"code in Python {sys.version_info.major}.{sys.version_info.minor}"
-"""The bytecode of another version cannot be compared."""
-_SETS = f"sets of the {_CODE}"
+_VALUES, _SYNTAX, _BYTECODE = "values", "syntax", f"bytecode of Python {PYTHON}"
+"""The last is for functions without source. That of another version cannot be compared."""
 _LENGTH = "length "
 """Precedes the path of an integer that is stored by itself."""
 _LARGEST_NUMBER = 1e9
@@ -78,19 +78,10 @@ class Fingerprint:
     def __init__(self, roots: Mapping[str, object], scan: Scan, rules: FingerprintRules, extra: object = None) -> None:
         functions = [function for function in scan.functions if function.__name__ not in _NOT_OF_STEPS]
         self._rules, self._words, self._steady = rules, _words_in(functions), SteadyTexts()
-        self._code = checksum(sorted({digest_of_code(one.__code__) for one in functions if rules.has_code}))
-        self._sets = checksum(sorted(sets for one in functions if rules.has_code and (sets := sets_in(one.__code__))))
-        self._texts = {("", repr(extra))}
-        self._lengths: dict[str, int] = {}
+        self._functions = functions
         values = [*roots.items(), *(item for holder in scan.holders for item in self._values_in(holder))]
-        for function in functions:
-            values.append((function.__name__, function))
-            if not rules.has_code:
-                numbers = [one for one in function.__code__.co_consts if isinstance(one, int | float)]
-                values.append((f"the numbers in {function.__name__}", numbers))
-        for path, value in values:
-            with suppress(Exception):  # an object of a library may raise anything
-                self._add(path, value)
+        values += [(function.__name__, function) for function in functions]
+        self._texts = [("", repr(extra)), *self._texts_of(values)]
 
     def _values_in(self, holder: Holder) -> Iterator[tuple[str, object]]:
         # A list counts where it is held, as does a Counter such as the milestones of a schedule.
@@ -103,25 +94,46 @@ class Fingerprint:
             if is_all or not isinstance(key, str) or key in self._words or callable(value) or isinstance(value, float):
                 yield holder.path_of(key), value
 
-    def _add(self, path: str, value: object) -> None:
-        for leaf_path, leaf in _leaves(path, value):
-            leaf = self._steady(leaf_path, leaf) if type(leaf) is str and os.sep not in leaf else leaf
-            if not self._rules.counts(leaf_path, leaf) or not (text := _text_of(leaf)):
-                continue
-            if type(leaf) is int and self._rules.may_be_length(leaf_path):
-                self._lengths[leaf_path] = leaf
-            else:
-                self._texts.add((leaf_path, text))
+    def _texts_of(self, values: Iterable[tuple[str, object]]) -> Iterator[tuple[str, str | int]]:
+        """Yield the path and the text of each leaf that counts. A length stays an integer."""
+        for path, value in values:
+            with suppress(Exception):  # an object of a library may raise anything
+                for leaf_path, leaf in _leaves(path, value):
+                    leaf = self._steady(leaf_path, leaf) if type(leaf) is str and os.sep not in leaf else leaf
+                    if self._rules.counts(leaf_path, leaf) and (text := _text_of(leaf)):
+                        yield leaf_path, leaf if type(leaf) is int and self._rules.may_be_length(leaf_path) else text
+
+    def _of_values(self, numbers_of: Callable[[CodeType], list[object]]) -> dict[str, int]:
+        """Return the digests of the values. These include the numbers in functions whose bodies do not count."""
+        bare = () if self._rules.has_code else self._functions
+        found = [*self._texts, *self._texts_of((f"the numbers in {f.__name__}", numbers_of(f.__code__)) for f in bare)]
+        texts = {(path, text) for path, text in found if isinstance(text, str)}
+        lengths = {path: length for path, length in found if isinstance(length, int)}
+        return {_VALUES: checksum((sorted(texts), sorted(lengths)))} | {_LENGTH + at: lengths[at] for at in lengths}
 
     def digests(self) -> dict[str, int]:
         """Return what a checkpoint stores."""
-        digests = {_VALUES: checksum((sorted(self._texts), sorted(self._lengths))), _CODE: self._code}
-        digests[_SETS] = self._sets
-        return digests | {_LENGTH + path: value for path, value in self._lengths.items()}
+        own = (one for one in self._functions if self._rules.has_code and not is_of_library(one))
+        digests = sorted({digest_of_code(one.__code__) for one in own})
+        return self._of_values(numbers_in) | {
+            _SYNTAX: checksum([one for one in digests if not python_of(one)]),
+            _BYTECODE: checksum([one for one in digests if python_of(one)]),
+        }
+
+    def _as_released(self) -> dict[str, int]:
+        codes = [one.__code__ for one in self._functions if self._rules.has_code]
+        return self._of_values(released_digests.numbers_in) | {
+            f"code in Python {PYTHON}": checksum(sorted(set(map(released_digests.of_function, codes)))),
+            f"sets of the code in Python {PYTHON}": checksum(
+                sorted(filter(None, map(released_digests.sets_in, codes)))
+            ),
+        }
 
     def matches(self, saved: Mapping[str, int]) -> bool:
         """Return whether the `digests` of an earlier job are those of the same experiment."""
-        return all(saved.get(key, own) == own for key, own in self.digests().items())
+        forms = [self.digests()] if _SYNTAX in saved or f"code in Python {PYTHON}" not in saved else []
+        forms += [] if _SYNTAX in saved else [self._as_released()]
+        return any(all(saved.get(key, own) == own for key, own in form.items()) for form in forms)
 
 
 def _words_in(functions: Iterable[FunctionType]) -> Collection[str]:

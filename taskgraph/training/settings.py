@@ -23,8 +23,10 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from taskgraph.core.protocol.paths import listed
 from taskgraph.errors import UsageError
 from taskgraph.state.comparing.clocks import is_reading
+from taskgraph.state.cpython.names import numbers_in
 from taskgraph.state.finding.digest import checksum
 from taskgraph.state.finding.entries import Missing
+from taskgraph.state.source import released_digests
 from taskgraph.texts import shown_change
 from taskgraph.training.buffers import digests_of
 from taskgraph.training.holders import PLAIN, UNSET, ArrayCopy, Elements, Holder, HookTable, StreamPosition
@@ -70,6 +72,10 @@ class ScriptSettings:
             known |= scan.saved_objects.keys()
             # A lambda may read the length of its schedule from a global variable.
             self._holders[name] = [one for one in scan.digested if _has_settings(one, name in self._schedules)]
+        self._numbers_in = released_digests.numbers_in
+        self._as_released = {path: setting.text for path, setting in self._find()}
+        """The texts that an earlier release has recorded under this Python. Those of functions may differ."""
+        self._numbers_in = numbers_in
         self._settings = dict(self._find())
         self._buffers = self._digests_of_buffers()
         self.recorded = json.dumps({path: setting.text for path, setting in self._settings.items()} | self._buffers)
@@ -120,7 +126,7 @@ class ScriptSettings:
         if isinstance(value, partial):
             return f"partial{self._text([value.func, *value.args])}"
         if isinstance(value, FunctionType):
-            numbers = [one for one in value.__code__.co_consts if type(one) in (int, float)]
+            numbers = [one for one in self._numbers_in(value.__code__) if type(one) is not bool]
             return value.__name__ + self._text([*numbers, *(value.__defaults__ or ())])
         if isinstance(value, BuiltinFunctionType | type):
             return value.__name__
@@ -135,13 +141,14 @@ class ScriptSettings:
         )
         return {path: checksum(self._settings[path].text) for path in own if not _DERIVED.search(path)}
 
-    def digests(self, *, without: str | None = None) -> tuple[int, int]:
+    def digests(self, *, without: str | None = None, as_released: bool = False) -> tuple[int, int]:
         """Return a digest of the settings that tell two trials apart, and one of the others, such as lengths.
 
         The second leaves out the saved object that `without` names.
         """
         rates, others = {}, {}
         for path, (text, root, holder, key) in self._settings.items():
+            text = self._as_released[path] if as_released else text
             if holder is not None and type(value := holder.found[key]) is float and is_reading(value) and value % 1:
                 continue
             is_scheduled = holder is not None and key == "lr" and "initial_lr" in holder.found
@@ -179,6 +186,9 @@ class ScriptSettings:
         """Assign the edited settings, once the objects are restored. Return a description of each change."""
         progress = self._training.progress
         before, progress.settings = json.loads(progress.settings), self.recorded
+        before |= {
+            path: self._settings[path].text for path, one in self._as_released.items() if before.get(path) == one
+        }
         edited = {path: setting for path, setting in self._settings.items() if before.get(path) != setting.text}
         removed = [path for path in before if path not in self._settings and not re.search(r"[. ]|\]\[", path)]
         steps = {name: self._steps_made_by(name) for name in self._schedules}

@@ -23,6 +23,7 @@ cdef extern from "Python.h":
     void PyObject_GC_Track(object)
     ctypedef int (*Py_AuditHookFunction)(const char*, PyObject*, void*) except -1
     int PySys_AddAuditHook(Py_AuditHookFunction, void*) except -1
+    PyObject* PyEval_GetGlobals()
     int Py_IsInitialized()
     void* PyInterpreterState_Get()
     int PyGC_Disable()
@@ -190,7 +191,7 @@ def remember(cached, arguments, keywords, result):
         words[at] = function
 
 
-# ---- audit events that concern files ----
+# ---- audit events that concern files, or make code of bytes ----
 #
 # Python cannot remove an audit hook, and calls it for each event, also for each `id()`. So this one is compiled, and
 # leaves the events of other subjects after a look at their first letter.
@@ -209,10 +210,22 @@ cdef bint concerns_files(const char* event) noexcept:
     return event[0] == b"s" and not (strcmp(event, "sqlite3.connect") and strcmp(event, "subprocess.Popen"))
 
 
+cdef bint makes_code(const char* event) noexcept:
+    if event[0] == b"c":
+        return not strcmp(event, "code.__new__")
+    return event[0] == b"m" and not strcmp(event, "marshal.loads")
+
+
+cdef bint is_importing() except -1:
+    cdef PyObject* names = PyEval_GetGlobals()
+    return names != NULL and "importlib" in str((<object>names).get("__name__"))
+
+
 cdef int audit_hook(const char* event, PyObject* arguments, void* interpreter) except -1:
     # The hook belongs to the process, and the listener to one interpreter, whose modules end before the hook does.
-    if concerns_files(event) and Py_IsInitialized() and PyInterpreterState_Get() == interpreter:
-        listener(event.decode("ascii"), <object>arguments)
+    if (concerns_files(event) or makes_code(event)) and Py_IsInitialized() and PyInterpreterState_Get() == interpreter:
+        if not (makes_code(event) and is_importing()):      # an import checks the version by itself
+            listener(event.decode("ascii"), <object>arguments)
     return 0
 
 

@@ -7,6 +7,7 @@ run that began a job; all runs that resume the job store their notes under that 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import field, replace
@@ -26,6 +27,12 @@ COMMAND_LINE = "the command line"
 """Its name in `JobFacts.command`."""
 OPTION = "the option "
 """The prefix of an option's name in `JobFacts.surroundings`."""
+VERSION_OF = "the version of "
+"""The same for a library."""
+LIBRARY = "a library"
+"""The `ReadCode.source` of a library's wrapper around a function of the program. Only its name counts."""
+FOREIGN = "bytecode of another Python"
+"""In a comparison, this stands for a stored digest of code that this Python cannot compute."""
 
 
 class ReadCode(NamedTuple):
@@ -79,7 +86,8 @@ class JobFacts:
     Attributes
     ----------
     version
-        How the digests were computed. Those of another version may differ without any cause. Early releases have none.
+        How the digests were computed, and by which Python. Those of another version may differ without any cause. Early
+        releases have none.
     position
         The job's position among the jobs of its name in its program, from 1. It is 0 only in `NO_FACTS`.
     values
@@ -146,6 +154,24 @@ class JobFacts:
     def are_recorded(self) -> bool:
         """False for `NO_FACTS`. That these are empty does not mean that the job has read nothing."""
         return self.position > 0
+
+    @property
+    def rules(self) -> str:
+        """The `version` without that of Python."""
+        return self.version.partition(" ")[0]
+
+    @property
+    def python(self) -> str:
+        """The version of Python, such as "3.11". Early releases have it only in the paths of libraries, if at all."""
+        paths = " ".join(path for path, _ in self.libraries.values())
+        found = re.search(r"cpython-(3)(\d+)", self.version) or re.search(r"/python(3)\.(\d+)/", paths)
+        return ".".join(found.groups()) if found else ""
+
+    @property
+    def versions(self) -> dict[str, str]:
+        """The known versions of "Python" and of the libraries, by name."""
+        found = {name.removeprefix(VERSION_OF): one for name, one in self.surroundings.items() if VERSION_OF in name}
+        return found | ({"Python": self.python} if self.python else {})
 
 
 NO_FACTS = JobFacts(position=0)

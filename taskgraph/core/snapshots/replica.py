@@ -17,6 +17,7 @@ from taskgraph.core.snapshots.object_index import ObjectIndex, parts_of_objects
 from taskgraph.core.tasks.context import Context
 from taskgraph.core.tasks.framework import Framework, Saved, SavedObjects, Stored, TaskAttributes, size_of_part
 from taskgraph.core.tasks.in_flight import InFlight, split_log, with_log
+from taskgraph.core.tasks.on_commit import refuse_foreign_calls
 from taskgraph.core.tasks.task import Task
 from taskgraph.data_classes import dataclass
 from taskgraph.errors import UsageError
@@ -196,7 +197,8 @@ class Replica:
         """Restore what `pending` has returned."""
         log, rest = split_log(bytes(part))
         self.log.load(log)
-        self.calls.load(self.in_flight.load(rest), calls_done)
+        self.calls.load(calls := self.in_flight.load(rest), calls_done)
+        refuse_foreign_calls(self.task, calls, calls_done)
 
 
 def largest_attributes(replicas: Iterable[Replica]) -> str:

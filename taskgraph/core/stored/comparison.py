@@ -13,7 +13,17 @@ from taskgraph.config import Config, Inputs
 from taskgraph.core.checkpoints.beginning import TaskDifferences
 from taskgraph.core.checkpoints.inputs import ARGUMENTS, changed_entries, command_line, declares_inputs
 from taskgraph.core.protocol.checkpoints import Manifest, inputs_of
-from taskgraph.core.protocol.job_facts import COMMAND_LINE, MIXED, NOISY, OPTION, ORDER, SEEDS, JobFacts
+from taskgraph.core.protocol.job_facts import (
+    COMMAND_LINE,
+    FOREIGN,
+    LIBRARY,
+    MIXED,
+    NOISY,
+    OPTION,
+    ORDER,
+    SEEDS,
+    JobFacts,
+)
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.stored.differences import Certainty, JobDifference, JobPart, Phrase, replaced
 from taskgraph.core.stored.job_files import JobFiles, is_cleared, losses
@@ -81,9 +91,9 @@ def compare_facts(job: StoredJob, now: JobFacts, ignored: Container[str] = ()) -
     if job.manifest.num_tasks == job.config.num_tasks or not job.config.needs.calls_engine:
         names = (name for name, old in then.values.items() if now.values.get(name, old).exact != old.exact)
         found += filter(None, (_other_value(job, name, now) for name in names if name not in ignored))
-    if then.version == now.version:
+    if then.rules == now.rules:
         found += _edited_code(then, now)
-    commands = differing(then.command, now.command, only_common=then.version != now.version)
+    commands = differing(then.command, now.command, only_common=then.rules != now.rules)
     shown = {one.subject for one in job.select(JobPart.COMMAND)}  # with their words
     found += [JobDifference(JobPart.COMMAND, name, Phrase.DIFFERS) for name in commands if name not in shown]
     for name in differing(then.surroundings, now.surroundings, only_common=True):
@@ -96,6 +106,8 @@ def _other_value(job: StoredJob, name: str, now: JobFacts) -> JobDifference | No
     """Classify a value of the driver that is not exactly what it was. Return None if that does not matter."""
     then, is_read, is_declared = job.facts, name not in now.unread, declares_inputs(job.config.inputs)
     old, new = then.values[name], now.values[name]
+    if old.exact == FOREIGN:
+        return _in_other_python(name, then, now, Certainty.DERIVED) if is_read else None
     is_stamp = not new.differs_from(old)
     if name.endswith(ORDER):  # iterating over a set may have caused it
         order = JobDifference(JobPart.VALUES, name.removesuffix(ORDER), Phrase.OTHER_ORDER, Certainty.DERIVED)
@@ -115,7 +127,9 @@ def _other_value(job: StoredJob, name: str, now: JobFacts) -> JobDifference | No
 
 def _may_be_drawn(name: str, then: JobFacts, now: JobFacts) -> bool:
     """Return whether a value may differ in each run, and the stored job can go on rightly all the same."""
-    if then.version != now.version or name == SEEDS:
+    if then.rules != now.rules or name == SEEDS:
+        return True
+    if then.version != now.version and now.values[name].number is None:  # Python's own objects differ among versions
         return True
     is_within_library = name in now.outer and now.outer[name] == then.outer.get(name)
     if is_unseeded(then, now):
@@ -195,19 +209,28 @@ def _without_own_files(job: StoredJob, now: JobFacts, files: JobFiles) -> Stored
 
 def _edited_code(then: JobFacts, now: JobFacts) -> Iterator[JobDifference]:
     for name, old in then.code.items():
-        if now.code.get(name, old).digest != old.digest:
+        if old.digest not in (now.code.get(name, old).digest, FOREIGN):
             yield JobDifference(JobPart.CODE, name, Phrase.EDITED)
 
 
+def _in_other_python(subject: str, then: JobFacts, now: JobFacts, certainty: Certainty) -> JobDifference:
+    return JobDifference(JobPart.CODE, subject, Phrase.OTHER_PYTHON, certainty, then.python, now.python)
+
+
 def _other_code(then: JobFacts, now: JobFacts, files: JobFiles) -> Iterator[JobDifference]:
-    is_comparable = then.version == now.version
+    is_comparable = then.rules == now.rules
     # A function that is not reached now may be in a module that the tasks have yet to import.
     for name, old in then.code.items():
         is_in_doubt = name not in now.code or (not is_comparable and now.code[name].digest != old.digest)
-        if is_in_doubt and old.source in then.sources and files.is_edited(old.source):
+        if old.digest == FOREIGN:
+            if not old.source or (old.source in then.sources and files.is_edited(old.source)):
+                certainty = Certainty.CERTAIN if old.source else Certainty.DERIVED
+                yield _in_other_python(f"the code of {name}", then, now, certainty)
+        elif is_in_doubt and old.source in then.sources and files.is_edited(old.source):
             yield JobDifference(JobPart.CODE, name, Phrase.EDITED)
     # Likewise, one that is reached only now may be in a module that they had imported late, which is among their files.
     known, late = {old.digest for old in then.code.values()}, files.during.files
     for name, new in now.code.items() if then.code and is_comparable else ():
         if not (name in then.code or new.digest in known or with_scratch(new.source) in late):
-            yield JobDifference(JobPart.CODE, name, Phrase.NOW_USED)
+            certainty = Certainty.DERIVED if new.source == LIBRARY else Certainty.CERTAIN  # an upgrade may rename it
+            yield JobDifference(JobPart.CODE, name, Phrase.NOW_USED, certainty)

@@ -62,6 +62,7 @@ class Phrase(Enum):
     EDITED = "the code of {subject} has changed"
     NOW_USED = "the tasks now use {subject}"
     INCOMPARABLE = "{subject} cannot be compared"
+    OTHER_PYTHON = "{subject} cannot be compared between Python {old} and Python {new}"
     NOT_COMPARED = "{subject} were not compared"
     NOT_RECORDED = "{subject} was not recorded"
     OLDER = "an earlier version of taskgraph has written {subject}"

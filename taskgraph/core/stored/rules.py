@@ -12,7 +12,7 @@ from enum import Enum, Flag, auto
 from typing import get_args
 
 from taskgraph.config import Resuming
-from taskgraph.core.stored.differences import Differences, JobPart
+from taskgraph.core.stored.differences import Differences, JobPart, Phrase
 from taskgraph.core.stored.stored_job import StoredJob
 from taskgraph.data_classes import NamedTuple, dataclass
 
@@ -46,6 +46,7 @@ class Reason(Enum):
     MISFIT = auto()
     OTHER_INPUTS = auto()
     OTHER_COMPUTATION = auto()
+    OTHER_PYTHON = auto()
     NOT_CONTINUED = auto()
     AWAITED = auto()
     RESTARTED = auto()
@@ -99,6 +100,11 @@ def _is_started_by_user(job: StoredJob) -> bool:
 
 def _is_other(job: StoredJob) -> Differences:
     return job.essential
+
+
+def _may_be_other(job: StoredJob) -> Differences | bool:
+    """Return the code that only the Python of the stored job could compare, if nothing else differs."""
+    return all(one.phrase is Phrase.OTHER_PYTHON for one in job.essential) and job.essential
 
 
 def _is_other_than_awaited(job: StoredJob) -> Differences | bool:
@@ -205,6 +211,7 @@ TABLE = (
     Rule(~JobStage(0),           {"never"},    _is_started_by_user,      _AFRESH,   Reason.NEVER),
 
     # The stored work is that of another computation.
+    Rule(_UNFINISHED | _SHORTER, _UNCONFIRMED, _may_be_other,            _REFUSE,   Reason.OTHER_PYTHON),
     Rule(_UNFINISHED,            _UNCONFIRMED, _is_other_after_restart,  _REFUSE,   Reason.RESTARTED),
     Rule(_UNFINISHED,            _LENIENT,     _is_unexplained,          _REFUSE,   Reason.UNEXPLAINED),
     Rule(_UNFINISHED,            _LENIENT,     _is_repeated_for_files,   _REFUSE,   Reason.RESTLESS_FILES),

@@ -409,6 +409,8 @@ class JobNumber:
     # ---- the comparison ----
 
     def _with_facts(self, number: int, job: StoredJob) -> StoredJob:
+        if self._evidence is not None and job.facts.version != self._facts.version:
+            job = replace(job, manifest=replace(job.manifest, facts=self._evidence.translated(job.facts)))
         own, then, now = self._own.get(number), job.facts, self._facts
         job = compare_facts(replace(job, position=number), now, own.changed if own else ())
         position = self._position if own and own is self._jobs.started[-1] else job.position

@@ -37,6 +37,7 @@ from taskgraph.core.stored.same_name import JobNumber
 from taskgraph.core.system import invocation
 from taskgraph.core.system.file_use import FILE_USE, names_in
 from taskgraph.core.system.fingerprints import ABSENT, fingerprints_of, stamp_of
+from taskgraph.core.tasks.stored_code import SAVED_WITH
 from taskgraph.errors import TaskgraphError
 from taskgraph.texts import without_login
 
@@ -97,7 +98,9 @@ class StoredRun:
         config, facts, mark = self._definition.config, self.number.facts, self.evidence.mark
         self._outcome = found.outcome_with(used)
         verdict = self._outcome.verdict
+        SAVED_WITH.clear()
         if used is not None:
+            SAVED_WITH.update(used.facts.versions)
             point = self._from_checkpoint(replace(point, useless=tuple(useless)), used)
         assert facts is not None
         self._store, self._is_first_on_root = store, is_root and point.newest is None

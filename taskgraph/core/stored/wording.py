@@ -67,6 +67,8 @@ _REASONS = {
     Reason.MISFIT: f"{_OTHER_OPTIONS}, or {_AFRESH}, which abandons the old state",
     Reason.OTHER_INPUTS: f"{_OTHER_OPTIONS}, or compute it anew with resume='auto'",
     Reason.NOT_CONTINUED: f"is of another computation: {{evidence}}. {_WAYS_ON}",
+    Reason.OTHER_PYTHON: "may be of another computation, since the program or its inputs have changed, and {evidence}. "
+    f"It is kept. Resume it with the Python that has saved it, or continue it with resume='changed', or {_AFRESH}",
     Reason.AWAITED: _TOO_LATE,
     Reason.RESTARTED: _RESTARTED,
     Reason.UNEXPLAINED: _UNEXPLAINED,

@@ -23,6 +23,7 @@ from taskgraph.core.system.fingerprints import Stamp, digest_of_file, stamp_of
 from taskgraph.core.system.invocation import is_interactive
 from taskgraph.core.system.memory_maps import memory_maps
 from taskgraph.core.system.origin import has_own_files, is_of_installed_library, own_work, source_files
+from taskgraph.core.tasks.syntax import remember
 from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 
@@ -186,6 +187,7 @@ class FileUse:
             paths = dict(source_files(list(sys.modules)))
             for path in paths.values() if is_interactive() else paths.values() - self._sources.keys():
                 self._sources[path] = digest_of_file(path)
+                remember(path)
         return {name: (path, self._sources[path]) for name, path in paths.items() if self._sources[path]}
 
     def reads(self, path: str, caller: Caller) -> None:

@@ -17,9 +17,10 @@ import importlib.util
 import io
 import marshal
 import pickle
+import re
 import sys
 from collections.abc import Callable, Mapping
-from types import CellType, FunctionType, MethodType, ModuleType
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Protocol
 
 import numpy as np
@@ -27,7 +28,8 @@ import numpy as np
 from taskgraph.core.tasks.codec import reduced
 from taskgraph.core.tasks.device_memory import portable_reducers
 from taskgraph.core.tasks.pickled_names import Unpickler, find, is_at_module_level, reduce_ours
-from taskgraph.errors import UsageError
+from taskgraph.core.tasks.stored_code import ForeignCode, reduce_code
+from taskgraph.core.tasks.syntax import PYTHON
 from taskgraph.ids import Epoch
 
 CALLS = "(calls that wait for a commit)"
@@ -36,6 +38,9 @@ CALLS = "(calls that wait for a commit)"
 INDEX_BITS = 24
 """The low bits of a call's number, which hold its index within the epoch. The higher bits hold the epoch."""
 
+_HAS_CODE = b"nested function|_make_function"
+_OWN_MARKS = importlib.util.MAGIC_NUMBER, b"\x8c%c%s" % (len(PYTHON), PYTHON.encode())
+"""What the pickle of a lambda contains, and how it names this Python: in earlier releases, and now."""
 
 IsDone = Callable[[float], bool]
 """Returns whether the futures and threads that a call has started have ended, now or within some seconds."""
@@ -73,6 +78,17 @@ def unpickled_for(task: object, data: bytes) -> Any:
     return _Unpickler(io.BytesIO(data), task).load()
 
 
+def refuse_foreign_calls(task: object, saved: bytes, calls_done: int) -> None:
+    """Raise `ForeignCode` now if some saved calls would raise it later, when a checkpoint may have replaced theirs."""
+    for number, pickled, *_ in pickle.loads(saved) if saved else ():
+        if number >= calls_done and re.search(_HAS_CODE, pickled) and not any(map(pickled.__contains__, _OWN_MARKS)):
+            try:
+                unpickled_for(task, pickled)
+            except Exception as error:  # any other is reported when the call is made
+                if isinstance(error, ForeignCode):
+                    raise
+
+
 def describe(function: object) -> str:
     """Return the name of a callable, for messages."""
     if isinstance(function, functools.partial):
@@ -100,6 +116,8 @@ class _Pickler(pickle.Pickler):
     def reducer_override(self, thing: Any) -> Any:
         if ours := reduce_ours(thing):
             return ours
+        if type(thing) is CodeType:
+            return reduce_code(thing)
         if type(thing) is ModuleType:
             return importlib.import_module, (thing.__name__,)
         if type(thing) is FunctionType and not is_at_module_level(thing):
@@ -124,17 +142,22 @@ def _bind(function: FunctionType, to: object) -> MethodType:
 
 def _reduced_function(function: FunctionType) -> Any:
     cells = function.__closure__ or ()
-    made_of = (importlib.util.MAGIC_NUMBER, marshal.dumps(function.__code__), function.__module__, len(cells))
+    made_of = (function.__code__, function.__module__)
     captured = [cell.cell_contents for cell in cells]  # not in `made_of`, because the function may have captured itself
     state = (captured, function.__defaults__, function.__kwdefaults__, function.__qualname__)
-    return _make_function, made_of, state, None, None, _fill_function
+    return _function_of, made_of, state, None, None, _fill_function
 
 
-def _make_function(python: bytes, code: bytes, module: str, cells: int) -> FunctionType:
-    if python != importlib.util.MAGIC_NUMBER:
-        raise UsageError("a function given to on_commit was saved by another version of Python: use that version")
+def _function_of(code: CodeType, module: str) -> FunctionType:
     names = vars(importlib.import_module(module))
-    return FunctionType(marshal.loads(code), names, closure=tuple(CellType() for _ in range(cells)))
+    return FunctionType(code, names, closure=tuple(CellType() for _ in code.co_freevars))
+
+
+def _make_function(magic: bytes, code: bytes, module: str, cells: int) -> FunctionType:
+    """Load what earlier releases have stored. Each version of Python has a range of 50 magic numbers."""
+    if (python := f"3.{(int.from_bytes(magic[:2], 'little') - 2900) // 50}") != PYTHON:
+        raise ForeignCode.of("a function that was given to on_commit", python)
+    return _function_of(marshal.loads(code), module)
 
 
 def _fill_function(function: FunctionType, state: Any) -> None:

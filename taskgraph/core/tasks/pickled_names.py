@@ -22,6 +22,7 @@ TABLE: tuple[tuple[str, str, str], ...] = (
     ("bound method", "core.tasks.on_commit._bind", "program.on_commit._bind"),
     ("nested function", "core.tasks.on_commit._make_function", "program.on_commit._make_function"),
     ("fill nested function", "core.tasks.on_commit._fill_function", "program.on_commit._fill_function"),
+    ("function of a module", "core.tasks.on_commit._function_of", ""),
     ("piece of a log", "loops.run.logs.Piece", "loop.logs.Piece"),
     # The state of a task
     ("task state", "loops.resume.task_state.TaskState", "loop.task.TaskState"),
@@ -69,6 +70,8 @@ TABLE: tuple[tuple[str, str, str], ...] = (
     ("dead reference", "state.saving.pickling._dead_reference", "loop.state.pickling._dead_reference"),
     ("dead proxy", "state.saving.pickling._dead_proxy", "loop.state.pickling._dead_proxy"),
     ("code", "state.saving.pickling._code", "loop.state.pickling._code"),
+    ("code of any Python", "core.tasks.stored_code.load_code", ""),
+    ("code of an outline", "state.saving.pickling._code_of", ""),
     ("future", "state.saving.pickling._done", "loop.state.pickling._done"),
     ("bare object", "state.objects.whole._bare", "loop.state.whole._bare"),
     ("fill object", "state.objects.whole.fill_whole", "loop.state.whole.fill_whole"),

@@ -5,7 +5,7 @@ keys:
 
 ===============  ========================================================================================
 ``run``          the id of the run, which its relaunches share. It is also the salt of ``environment``
-``code``         a digest of the job's function. Its set literals are stored separately, under ``sets``
+``syntax``       a digest of the job's function. Earlier releases have ``code`` and ``sets``, of its bytecode
 ``source``       the path and the digest of each module of the program, by name
 ``command``      the working directory, followed by the `recorded_arguments`
 ``files``        the fingerprints of the files that the arguments name, or that were read before the loop
@@ -52,10 +52,12 @@ from taskgraph.core.system.invocation import (
 from taskgraph.core.system.origin import own_work
 from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.core.system.surroundings import environment_of, upgrades, versions
+from taskgraph.core.tasks.stored_code import is_from_other_python
+from taskgraph.core.tasks.syntax import digest_of_code, is_edited
 from taskgraph.ids import TaskId
 from taskgraph.loops.resume.run_edit import Edit, TaskChanges, TaskFinding, combine
-from taskgraph.state.cpython.flow import digest_of_code, sets_in
 from taskgraph.state.registry.adapter import load_adapters
+from taskgraph.state.source import released_digests
 from taskgraph.texts import shown_change_of_words
 
 MOST_FILES = 1000
@@ -88,7 +90,7 @@ class Provenance:
         self._config, self._written_by_job = config, written_by_job
         attempt = SupervisedAttempt.of(config.supervised)
         self._run = secrets.token_hex(8) if attempt is None else attempt.supervisor_id
-        self._code = {"code": digest_of_code(function.__code__), "sets": sets_in(function.__code__)}
+        self._code = function.__code__
         # `taskgraph.steps` restores the working directory as state, so its input is where the command was started.
         arguments_given = recorded_arguments(sys.argv[1:], temporary_directories(os.environ))
         self._command = [command_directory() if config.needs.calls_engine else os.getcwd(), *arguments_given]
@@ -103,7 +105,8 @@ class Provenance:
         """Return the origin of a task that begins its first loop, given the files that it has read."""
         load_adapters()  # adapters identify the files that a library reads for itself, which are no inputs
         paths, files = self._source_paths(), self._named | self._files([*read, *FILE_USE.inputs()])
-        origin = {"run": self._run, **self._code, "source": self._sources, "command": self._command, "files": files}
+        origin: dict[str, Any] = {"run": self._run, "syntax": digest_of_code(self._code), "source": self._sources}
+        origin |= {"command": self._command, "files": files}
         origin |= describe_command(sys.orig_argv, paths, self._run, inherited_environment())
         return origin | {"environment": environment_of(paths, self._run), "versions": versions()}
 
@@ -155,12 +158,18 @@ class Provenance:
         moves = moves_since(origin["temporary"], os.environ) if self._config.needs.calls_engine else {}
         environment = environment_of(self._source_paths(), origin["run"])
         return TaskChanges(
-            has_other_code=any(origin.get(key, own) != own for key, own in self._code.items()),
+            has_other_code=self._has_other_code(origin),
             sources=edited_sources(origin, self._sources, moves),
             files=self._changed_files(origin["files"], moves),
             command=self._changes_of_command(origin, moves),
             environment=sorted(differing(origin.get("environment", environment), environment)),
         )
+
+    def _has_other_code(self, origin: Mapping[str, Any]) -> bool:
+        if "syntax" in origin:
+            return is_edited(origin["syntax"], digest_of_code(self._code))
+        released = {"code": released_digests.of_function(self._code), "sets": released_digests.sets_in(self._code)}
+        return not is_from_other_python() and any(origin.get(key, own) != own for key, own in released.items())
 
     def _changed_files(self, saved: Mapping[str, str], moves: Mapping[str, str]) -> list[str]:
         now = {path: with_moves(path, moves) for path in saved}

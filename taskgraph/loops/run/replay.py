@@ -18,6 +18,7 @@ from enum import Enum, auto
 from typing import Any
 
 from taskgraph._native.messaging.mailbox import Mailbox
+from taskgraph.core.tasks.stored_code import ForeignCode
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.loops.resume.marks import Mark
@@ -236,6 +237,8 @@ class Replay:
             steps.count.steps = mark.steps
         try:
             changes = steps.restore(mark, self.edit if self.is_from_file else None)
+        except ForeignCode:
+            raise
         except UsageError as error:
             raise UsageError(f"{error}{_CHANGED if self.is_from_file else ''}") from None
         PROGRAM.connect_restored()

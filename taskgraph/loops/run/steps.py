@@ -36,7 +36,7 @@ from taskgraph.state.finding.walk import SharedByTasks, Unkeepable
 from taskgraph.state.objects import random_state
 from taskgraph.state.objects.packed import Packed
 from taskgraph.state.repeats.samples import sample_of
-from taskgraph.state.saving.edits import Merge, Start
+from taskgraph.state.saving.edits import Merge, Start, is_after_upgrade
 from taskgraph.state.saving.snapshot import Growth
 from taskgraph.texts import shown
 
@@ -361,11 +361,14 @@ class TaskSteps(StepIterator):
                 state.restore(mark.state, needs_all=mark.step is not None)
             return ""
         is_edited = edit.is_edited or (edit.is_extended and differences(old.arguments, arguments))
-        merge = Merge(state, old, takes_stamps=edit.is_forced) if is_edited or edit.environment else None
-        if not merge or not (is_edited or merge.keep_only_renewed(edit.environment)):
+        may_differ = is_edited or edit.environment or is_after_upgrade()
+        merge = Merge(state, old, takes_stamps=edit.is_forced) if may_differ else None
+        has_news = is_edited or (merge is not None and merge.keep_only_renewed(edit.environment))
+        if not merge:
             state.restore(mark.state, needs_all=mark.step is not None)
             return ""
-        return merge.restore(mark.state, may_rename=edit.is_forced)
+        report = merge.restore(mark.state, may_rename=edit.is_forced)
+        return report if has_news else ""
 
     @contextmanager
     def _refusals(self) -> Iterator[None]:

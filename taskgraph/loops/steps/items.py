@@ -12,6 +12,7 @@ from typing import Any, cast
 
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import is_of_program
+from taskgraph.core.tasks.syntax import digest_of_code
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.state.comparing.last_item import checksum_with_paths, is_same_item
 from taskgraph.state.finding.digest import checksum
@@ -24,6 +25,7 @@ from taskgraph.state.registry.attributes import ATOMS, attributes_of
 from taskgraph.state.registry.kind import Kind
 from taskgraph.state.saving.pickling import dumps, loads
 from taskgraph.state.saving.position import Batching, batching_of
+from taskgraph.state.source import released_digests
 
 log = shared_logger(__name__)
 
@@ -126,14 +128,17 @@ class Items:
             self._source = iter(self._source)
         return cast("Iterator[Any]", self._source) if list(_stateful_within(self._source)) else None
 
-    def checksum_of_start(self) -> int:
+    def checksum_of_start(self, *, as_released: bool = False) -> int:
         """Return a checksum of the code and the arguments of that iterator. An edit may change them."""
         parts: list[object] = []
         for one in _stateful_within(self._source):
             code = getattr(one, "gi_code", None)
             values = dict(parts_of(one)).values() if code else attributes_of(one).values()
-            plain = (*values, *(code.co_consts if code else ()))
-            parts += [code and code.co_code, *(value for value in plain if type(value) in (int, float, str))]
+            plain: list[object] = [value for value in values if type(value) in (int, float, str)]
+            if code is not None and as_released:
+                parts += released_digests.of_generator(code, plain)
+            else:  # the first variable of a generator is its position in the bytecode
+                parts += [code and digest_of_code(code), *plain[code is not None :]]
         return checksum(parts)
 
     def place(self) -> bytes:

@@ -17,7 +17,6 @@ from taskgraph import thresholds, trace
 from taskgraph._native.messaging.steps import Count
 from taskgraph.core.definition import UserCode
 from taskgraph.core.protocol.departures import BY_EXCEPTION, function_id
-from taskgraph.core.protocol.paths import differing
 from taskgraph.core.protocol.verdict import Unseen
 from taskgraph.core.record.activity import counts_as
 from taskgraph.core.snapshots.samples import Sample
@@ -47,7 +46,7 @@ from taskgraph.state.objects.packed import Packed
 from taskgraph.state.registry.gaps import Gap, note_gap
 from taskgraph.state.repeats.divergence import Circumstances
 from taskgraph.state.repeats.samples import is_timer, sample_of
-from taskgraph.state.saving.edits import Merge, Start
+from taskgraph.state.saving.edits import Merge, Start, is_after_upgrade
 from taskgraph.texts import shown_change
 
 _AFRESH = "if the program has changed since the checkpoint was written, start it from scratch with resume='never'"
@@ -310,11 +309,10 @@ class Loop:
 
     def _refuse_edits(self, start: Start) -> None:
         """Stop if this is another computation. The job has compared only the first loop, on the first rank."""
-        from taskgraph.state.inputs.evidence import reads_of_loop
+        from taskgraph.state.inputs.evidence import edits_of_loop, reads_of_loop
 
         if self._outer is None:
-            now = self._digests_of_code()
-            edited = [name.rpartition(": ")[2] for name in differing(start.code, now, only_common=True)]
+            edited = edits_of_loop(self._code, start.code, self._digests_of_code())
             is_read = (lambda path: False) if self._session.job._config.resume == "keep" else reads_of_loop(self._code)
             if (why := Merge(self._state, start).read_edits(edited, is_read)) and (stored := self._session.job._stored):
                 raise stored.number.refuse_late(why)
@@ -364,6 +362,7 @@ class Loop:
             )
         edit = self._session.state.edit
         is_other = edit is not None and edit.is_edited and mark.iterator != self._start_of_items
+        is_other = is_other and mark.iterator != self._items.checksum_of_start(as_released=True)
         has_iterator = bool(mark.iterator) and self._state.iterator is not None and not (is_other or other_ranks)
         if mark.iterator and not has_iterator:
             self._state.skip_iterator()
@@ -430,14 +429,17 @@ class Loop:
                 session.warn_once(changes, f"the program has changed since its checkpoint:\n  {changes}")
             return
         self._start = mark.start  # the saved values count, also as those with which the loop began
-        if (
-            edit is not None
-            and edit.environment
-            and (renewed := (merge := Merge(self._state, start)).keep_only_renewed(edit.environment))
-        ):
+        environment = () if edit is None else edit.environment
+        rest = Merge(self._state, start) if edit is not None and (environment or is_after_upgrade()) else None
+        renewed = [] if rest is None else rest.keep_only_renewed(environment)
+        if edit is not None and rest:
             began = {**began, **{path: fresh[path] for path in renewed if path in fresh}}
             self._start = start._replace(values=began).encode()
-            if (changes := merge.restore(mark.state, may_rename=True)) and session.meetings.rank in edit.listing:
+            if (
+                (changes := rest.restore(mark.state, may_rename=False))
+                and renewed
+                and session.meetings.rank in edit.listing
+            ):
                 session.warn_once(changes, f"the environment has changed since the checkpoint:\n  {changes}")
         else:
             self._state.restore(mark.state, needs_all=False)

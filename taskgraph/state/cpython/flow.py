@@ -18,8 +18,6 @@ from collections.abc import Iterator
 from functools import lru_cache
 from types import CodeType
 
-import xxhash
-
 from taskgraph.state.cpython.bytecode import instructions_of
 
 _ENDS = frozenset({"RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE"})
@@ -204,24 +202,6 @@ def code_within(code: CodeType) -> Iterator[CodeType]:
         if isinstance(one, CodeType):
             yield one
             yield from code_within(one)
-
-
-def sets_in(code: CodeType) -> list[list[str]]:
-    """Return the set literals of a function, sorted, since the order of their elements differs between processes."""
-    constants = (value for one in (code, *code_within(code)) for value in one.co_consts)
-    return [sorted(map(ascii, value)) for value in constants if isinstance(value, frozenset)]
-
-
-def digest_of_code(code: CodeType) -> str:
-    """Return a digest of a function that does not depend on where it is written. One from a notebook has no file.
-
-    Checkpoints store this digest. It omits the set literals, so compare `sets_in` too.
-    """
-    found = xxhash.xxh3_128()
-    for one in (code, *code_within(code)):
-        constants = [value for value in one.co_consts if not isinstance(value, CodeType | frozenset)]
-        found.update(one.co_code + ascii((constants, one.co_names)).encode())
-    return found.hexdigest()
 
 
 _SKIPPED = frozenset({"POP_TOP", "NOP", "END_FOR", "EXTENDED_ARG", "CACHE"})

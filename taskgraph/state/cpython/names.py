@@ -20,6 +20,11 @@ def constants_loaded(code: types.CodeType) -> list[object]:
     return [argument for name, argument in _operations(code) if name == "LOAD_CONST"]
 
 
+def numbers_in(code: types.CodeType) -> list[Any]:
+    """Return the different numbers in a function, in order. Since Python 3.14, ``co_consts`` lacks small integers."""
+    return list({repr(one): one for one in constants_loaded(code) if isinstance(one, int | float)}.values())
+
+
 def globals_read(code: types.CodeType) -> Iterator[tuple[str, str | None]]:
     """Yield each global variable that `code` reads, with an attribute: "b" for ``a.b``, and None for a bare ``a``."""
     for (name, variable), (then, attribute) in pairwise(_operations(code)):

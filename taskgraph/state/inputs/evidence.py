@@ -11,12 +11,10 @@ import re
 import sys
 import tempfile
 import weakref
-from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, cached_property
 from pathlib import Path
-from types import CodeType
 
 import numpy as np
 
@@ -24,60 +22,27 @@ from taskgraph.config import Config, array_task, from_environment
 from taskgraph.core.checkpoints.place import anchored
 from taskgraph.core.checkpoints.series import StoreMark, series_mark
 from taskgraph.core.definition import UserCode
-from taskgraph.core.protocol.job_facts import OPTION, SEEDS, JobFacts, ReadCode, ReadValue
+from taskgraph.core.protocol.job_facts import LIBRARY, OPTION, SEEDS, VERSION_OF, JobFacts, ReadValue
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.stored import file_notes
 from taskgraph.core.stored.command import command_of, variables_of
 from taskgraph.core.system import invocation, slurm
 from taskgraph.core.system.file_use import FILE_USE, mapped_files, open_files
-from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.system.libraries import imported_libraries
-from taskgraph.core.system.origin import is_installed, is_of_installed_library, is_of_program, own_work, source_files
+from taskgraph.core.system.origin import is_installed, is_of_installed_library, is_of_program, own_work
 from taskgraph.core.system.surroundings import versions
 from taskgraph.core.system.volatile import stamp_of_today
-from taskgraph.old_paths import bases_in_digests
-from taskgraph.state.finding.digest import checksum
+from taskgraph.core.tasks.syntax import is_edited, plain_name
+from taskgraph.state.inputs.read_code import RULES, describe_as_released, describe_code, translated
 from taskgraph.state.inputs.read_values import ValueReader
 from taskgraph.state.objects import random_state
 from taskgraph.state.objects.mapped import mapped_file
 from taskgraph.state.registry.adapter import SCRATCH_OBJECTS, load_adapters
 from taskgraph.state.registry.attributes import dict_of
-from taskgraph.state.source.globals import Globals
 from taskgraph.state.source.step_counts import path_of
 
-# Describe the code that a job's tasks can reach. A stored job applies although the program has been edited, unless the
-# edit affects the code of its tasks. A job therefore stores a digest of each function and class that its tasks reach,
-# and lists the user's shared objects among its input files.
-
 _OURS = str(Path(__file__).resolve().parents[2])
-
-
-def describe_code(reached: Globals, texts: Mapping[CodeType, str]) -> dict[str, ReadCode]:
-    """Return a digest of each function and class by its name. `texts` stand for the code of some functions.
-
-    Comments and line numbers do not count.
-    """
-    parts = defaultdict[tuple[str, str], set[str]](set)  # several lambdas have one name
-    for code, names in reached.functions.items():
-        parts[str(names.get("__name__")), code.co_qualname].add(texts.get(code) or ascii(_content(code)))
-    for cls in reached.classes.values():  # the names of the methods count, since a new one may override a base's
-        methods = sorted(name for name, one in vars(cls).items() if callable(one) or type(one) is property)
-        parts[cls.__module__, cls.__qualname__].add(ascii((bases_in_digests(cls), methods)))
-    sources = dict(source_files({module for module, _ in parts}))
-    return {
-        f"{module}.{name}".removeprefix("__main__."): ReadCode(
-            f"{checksum(ascii(sorted(content))):016x}", without_scratch(sources.get(module, ""))
-        )
-        for (module, name), content in parts.items()
-    }
-
-
-def _content(value: object) -> object:
-    if isinstance(value, CodeType):
-        names = value.co_names, value.co_varnames, value.co_freevars, value.co_argcount, value.co_kwonlyargcount
-        return value.co_code, value.co_exceptiontable, names, list(map(_content, value.co_consts))
-    return sorted(map(ascii, value)) if isinstance(value, frozenset) else value
 
 
 def compiled_code() -> Iterator[str]:
@@ -103,8 +68,8 @@ def compiled_code() -> Iterator[str]:
             yield path
 
 
-VERSION = f"2 in {sys.implementation.cache_tag}"
-"""The version of the digests in `JobFacts`. Those of code depend on the version of Python too."""
+VERSION = f"{RULES} in {sys.implementation.cache_tag}"
+"""The `JobFacts.version` of this process."""
 _OPTIONS = ("epochs", "random_streams", "threads", "log")
 """The options that change what a job computes or writes, besides its parameters."""
 
@@ -132,7 +97,7 @@ class JobEvidence:
         """Describe the start of the job."""
         batch_job = slurm.job_id(os.environ) if slurm.in_batch_job(os.environ) else ""
         sources = _sources()
-        surroundings = {f"the version of {name}": version for name, version in versions().items()}
+        surroundings = {VERSION_OF + name: version for name, version in versions().items()}
         surroundings |= {OPTION + name: invocation.digest(getattr(self._config, name)) for name in _OPTIONS}
         surroundings["the working directory"] = invocation.digest(os.getcwd())
         reader, is_loop = self._read(complete=True), self._config.needs.saves_process
@@ -152,12 +117,20 @@ class JobEvidence:
             dated=frozenset(path for path, date in reader.dates() if _is_given(date)),
             unreadable=(*reader.unreadable, *reader.incomparable),
             is_unseeded=self._code.is_unseeded or is_loop,
-            code=describe_code(reader.reached, reader.counts.texts),
+            code=describe_code(reader),
             surroundings=surroundings,
             libraries=imported_libraries(),
             sources=_stored(sources),
             files=_stored(file_notes.fingerprints_of_read(read, file_notes.HASHED_BY_ONE)),
         )
+
+    def translated(self, stored: JobFacts) -> JobFacts:
+        """See `FactSource`."""
+        return translated(stored, self._reader_of_code)
+
+    @cached_property
+    def _reader_of_code(self) -> ValueReader:
+        return self._read(complete=False)
 
     def _restored(self, reader: ValueReader) -> Iterable[str]:
         """Return the values that may have been drawn anew without harm. A graph's restore makes sure of that."""
@@ -257,10 +230,17 @@ def mappings_read(code: UserCode, tasks: Iterable[Replica]) -> set[str]:
 
 def digests_of_loop(code: UserCode) -> dict[str, str]:
     """Return a digest of a loop over `taskgraph.steps`, and of each function that it reaches, by version and name."""
-    reader = _read_loop(code)
-    return {
-        f"{VERSION}: {name}": one.digest for name, one in describe_code(reader.reached, reader.counts.texts).items()
-    }
+    return {f"{RULES}: {name}": one.digest for name, one in describe_code(_read_loop(code)).items()}
+
+
+def edits_of_loop(code: UserCode, stored: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
+    """Return the names of the functions that differ between two results of `digests_of_loop`."""
+    released = f"2 in {sys.implementation.cache_tag}: "
+    if any(key.startswith(released) for key in stored):
+        reader = _read_loop(code)
+        own = {name for name, one in describe_code(reader).items() if one.source != LIBRARY}
+        now = {released + name: one for name, one in describe_as_released(reader).items() if plain_name(name) in own}
+    return [key.rpartition(": ")[2] for key in stored if is_edited(stored[key], now.get(key, stored[key]))]
 
 
 def reads_of_loop(code: UserCode) -> Callable[[str], bool]:

@@ -1,7 +1,7 @@
 """Describe the values of the driver that some code can reach: global variables, closures and default arguments.
 
 A job's result depends on these values, so a job stores a `ReadValue` for each, and a later run compares them. A change
-to how a value is digested needs another `taskgraph.state.inputs.evidence.VERSION`.
+to how a value is digested needs another `taskgraph.state.inputs.read_code.RULES`.
 """
 
 from __future__ import annotations
@@ -33,11 +33,12 @@ from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.system.origin import is_generated, is_of_program, is_standard
 from taskgraph.core.system.volatile import SteadyTexts, is_volatile_number, stamp_of_run, stamp_of_today
+from taskgraph.core.tasks.syntax import definition_of, digest_of_bytecode, digest_of_code
 from taskgraph.core.tasks.task import Task
 from taskgraph.state.comparing.clocks import is_name_of_time, is_reading
 from taskgraph.state.comparing.contents import INTERNAL, VERSION, Cache, ContentReader, is_internal_to_library
 from taskgraph.state.cpython.attribute_use import uses_of_name
-from taskgraph.state.cpython.flow import code_within, sets_in
+from taskgraph.state.cpython.flow import code_within
 from taskgraph.state.cpython.names import globals_assigned
 from taskgraph.state.finding.digest import checksum
 from taskgraph.state.finding.entries import is_ours
@@ -48,7 +49,7 @@ from taskgraph.state.objects.reopened import can_be_reopened
 from taskgraph.state.registry.adapter import SCRATCH_OBJECTS, Adapter, adapter_of
 from taskgraph.state.registry.attributes import builtin_type, class_data, lasting_attributes
 from taskgraph.state.source.globals import Globals, Way, variables_used
-from taskgraph.state.source.step_counts import StepCounts, as_function, definitions, loop_at, path_of
+from taskgraph.state.source.step_counts import StepCounts, as_function, loop_at, path_of, tree_of_function
 from taskgraph.state.source.whole_uses import WholeUses, own_name
 from taskgraph.state.watching.roles import is_handle
 
@@ -57,6 +58,9 @@ _MOST_VALUES, _MOST_ITEMS, _DEEPEST = 300, 32, 3
 _SEE_ALL = "vars", "getattr", "__dict__", "asdict", "astuple"
 """Code with one of these names may read any attribute."""
 _TEXTS = str, PurePath, Enum, datetime.date, datetime.time, datetime.timedelta, range, complex, type(None)
+_NAMED = FunctionType, type, ModuleType, np.ufunc
+GENERATED = "the code of the generated function "
+"""How the path of such a value begins."""
 
 
 class ValueReader:
@@ -86,7 +90,11 @@ class ValueReader:
     counts
         What the code does with its numbers of steps. Only for a loop.
     aspects
-        Further entries like `values`, for what their digests omit: the order of a dict, and the sets in a lambda.
+        Further entries like `values`, for what their digests omit: the order of a dict.
+    code_at
+        The code behind those `values` that are digests of a lambda or of a generated function.
+    loop, holder
+        The statement of `add_loop` as a function, and the code around it if that differs from its file.
     incomparable, unreadable
         The paths of the objects that no digest covers, as in `JobNote`.
     reached, mentioned
@@ -118,7 +126,9 @@ class ValueReader:
         self._met: dict[int, object] = {}
         self._cache = Cache()
         self._path = ""
-        self._loop: CodeType | None = None
+        self.code_at: dict[str, CodeType] = {}
+        self.loop: CodeType | None = None
+        self.holder: CodeType | None = None
         self._finds_mappings = finds_mappings
         self._mapped: list[tuple[str, str]] = []
 
@@ -141,8 +151,10 @@ class ValueReader:
                 name: one for name, one in {**frame.f_globals, **frame.f_locals}.items() if name not in scratch
             }
             self._statements.append(self.counts.add(statement))
-            self._loop = as_function(self._statements[-1])
-            self.reached.add_code(self._loop, variables | {"__name__": "__main__"})  # its paths name no module
+            self.loop = as_function(self._statements[-1])
+            self.counts.trees[self.loop] = self._statements[-1]
+            self.holder = None if definition_of(frame.f_code) else frame.f_code
+            self.reached.add_code(self.loop, variables | {"__name__": "__main__"})  # its paths name no module
 
     def add_indirect(self, task_classes: Collection[type]) -> None:
         """Follow the functions and classes within the values, and `task_classes` if none of them has been reached."""
@@ -166,7 +178,7 @@ class ValueReader:
         else:
             options = []
         if self._has_loops:
-            others = _words_in(code for code in self.reached.functions if code not in (*self.counts.texts, self._loop))
+            others = _words_in(code for code in self.reached.functions if code not in self.counts.trees)
             options += self.counts.counts_among(self.values, others)
         return [path for path in self.values | self.aspects if any(is_within(path, option) for option in options)]
 
@@ -174,9 +186,11 @@ class ValueReader:
         """Yield the paths of the objects whose attributes may be read by code that has not been reached."""
         trees, unknown = [("", one) for one in self._statements], list[CodeType]()
         parameters = defaultdict[str, list[Sequence[str]]](list)
-        for code, names in self.reached.functions.items():
-            trees += [(code.co_qualname, one) for one in definitions(code, names)]
-            unknown += [] if code is self._loop or definitions(code, names) else [code]
+        for code in self.reached.functions:
+            if tree := tree_of_function(code):
+                trees.append((code.co_qualname, tree))
+            elif code is not self.loop:
+                unknown.append(code)
             own = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
             parameters[code.co_name].append(own[own[:1] in (("self",), ("cls",)) :])
         for cls in self.reached.classes.values():
@@ -197,7 +211,7 @@ class ValueReader:
     @property
     def assigned(self) -> set[str]:
         """The variables that the loop of `add_loop` assigns."""
-        return set() if self._loop is None else set(globals_assigned(self._loop))
+        return set() if self.loop is None else set(globals_assigned(self.loop))
 
     def dates(self) -> Iterator[tuple[str, str]]:
         """Yield the path of each value that has today's date or the time, and that part of it."""
@@ -235,7 +249,9 @@ class ValueReader:
             is_in_path = old.stable == "varies" and any(old.exact in one for one in outputs)
             return (path, old.exact, self.values[path].exact) if is_in_path else None
         text = self._texts[path]
-        earlier = earlier_text(text, stamp_of_run(), outputs, lambda one: _digest(without_scratch(one)) == old.exact)
+        earlier = earlier_text(
+            text, stamp_of_run(), outputs, lambda one: digest_of_repr(without_scratch(one)) == old.exact
+        )
         return None if earlier in (None, text) else (path, earlier, text)
 
     def _add_variables(self) -> None:
@@ -244,7 +260,7 @@ class ValueReader:
             del self.reached.functions[code]
         self.mentioned = _words_in([*self.reached.functions, *(one.__code__ for one in self.reached.generated)])
         for code, names in self.reached.functions.items() if self._has_loops else ():
-            if code not in self.counts.texts and code is not self._loop:
+            if code not in self.counts.trees:
                 self.counts.add_function(code, names)
         for path, cls in self.reached.classes.items():
             if is_dataclass(cls):
@@ -253,7 +269,13 @@ class ValueReader:
                 self._options[f"{start}.__init__.__defaults__"] = "__defaults__"
         for path, value in dict(_variables(self.reached)).items():
             if path not in self.values:
-                self.add(path, value)
+                self._add_code(path, value) if path.startswith(GENERATED) else self.add(path, value)
+
+    def _add_code(self, path: str, code: Any) -> None:
+        """Read code that no name identifies. A generator of functions may number their arguments anew in each run."""
+        has_source = not path.startswith(GENERATED) and definition_of(code)
+        self._note(path, digest_of_code(code) if has_source else digest_of_bytecode(code, with_variables=False))
+        self.code_at[path] = code
 
     def _meet(self, value: Any) -> None:
         """Queue the function or class of a value for `add_indirect`, if the program defines or generates it."""
@@ -279,11 +301,12 @@ class ValueReader:
                 self.outer[path] = "a time"
         elif issubclass(cls, _TEXTS):
             text = self._texts[path] = FILE_USE.behind_links(str(value))
-            self.values[path] = ReadValue(_digest(without_scratch(text)), _digest(self._steady(path, text)), True)
+            self.values[path] = ReadValue(
+                digest_of_repr(without_scratch(text)), digest_of_repr(self._steady(path, text)), True
+            )
         elif (name := _name_of_code(value)) is not None:
-            self._note(path, name)
-            if cls is FunctionType and value.__name__ == "<lambda>" and (sets := sets_in(value.__code__)):
-                self.aspects[f"{path}.__code__"] = ReadValue(_digest(sets), _digest(sets), True)
+            is_lambda = name == "<lambda>" and type(function := _unwrapped(value)) is FunctionType
+            self._add_code(path, function.__code__) if is_lambda else self._note(path, name)
         elif depth < _DEEPEST and len(self.values) < _MOST_VALUES and (parts := _parts(value)) is not None:
             # An option that is new in a namespace matters only if the code mentions it.
             labels = [
@@ -291,7 +314,7 @@ class ValueReader:
             ]
             self._note(path, (cls.__name__, sorted(labels)))
             if cls is dict and len(parts) > 1:
-                self.aspects[path + ORDER] = ReadValue(order := _digest(list(parts)), order, False)
+                self.aspects[path + ORDER] = ReadValue(order := digest_of_repr(list(parts)), order, False)
             # A library reads the attributes of its subclasses, such as those of a model, without our seeing it.
             has_options = not isinstance(value, list | tuple | dict | partial) and all(
                 is_standard(base) or is_of_program(base.__module__) for base in cls.__mro__
@@ -315,7 +338,7 @@ class ValueReader:
         self.values[path] = ReadValue(exact, stable, False)
 
     def _note(self, path: str, description: object) -> None:
-        self.values[path] = ReadValue(_digest(description), _digest(description), True)
+        self.values[path] = ReadValue(digest_of_repr(description), digest_of_repr(description), True)
 
     def _is_left_out(self, value: object) -> bool:
         self.has_environ |= value is os.environ
@@ -346,7 +369,7 @@ class ValueReader:
                 (label, digest if (lasting := without_scratch(text) if "/" in text else text) == text else lasting)
             )
             stable.append((label, digest if not text or (steady := self._steady(label, text)) == text else steady))
-        return _digest(exact), _digest(stable)
+        return digest_of_repr(exact), digest_of_repr(stable)
 
     def _summary(self, value: Any) -> int | None:
         if self._is_left_out(value):
@@ -413,14 +436,8 @@ def _variables(reached: Globals) -> Iterator[tuple[str, object]]:
 
 
 def _parts_of_generated(function: FunctionType, name: str) -> Iterator[tuple[str, object]]:
-    """Yield the code and the variables of a function that no source file describes.
-
-    The names of its arguments are left out, since a generator may number them differently in each run.
-    """
-    codes = function.__code__, *code_within(function.__code__)
-    constants = [one for code in codes for one in code.co_consts if type(one) not in (CodeType, frozenset)]
-    content = [(code.co_code, code.co_names) for code in codes], constants, sets_in(function.__code__)
-    yield f"the code of the generated function {name}", _digest(content)
+    """Yield the code and the variables of a function that no source file describes."""
+    yield f"{GENERATED}{name}", function.__code__
     variables = {one: names.get(one) for names, one, _ in variables_used(function.__code__, function.__globals__)}
     cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
     variables |= {one: cell.cell_contents for one, cell in cells if cell != CellType()}
@@ -458,17 +475,16 @@ def _words_in(functions: Iterable[CodeType]) -> set[object]:
 
 def _name_of_code(value: Any) -> str | None:
     """Return a name for a function, class or module, and None for any other value. Edits are detected elsewhere."""
-    cls = type(value)
-    if cls is FunctionType and value.__name__ == "<lambda>":
-        code = value.__code__
-        return repr(
-            (code.co_code, code.co_names, [one for one in code.co_consts if type(one) not in (CodeType, frozenset)])
-        )
-    if issubclass(cls, FunctionType | type | ModuleType | np.ufunc):
-        return str(value.__name__)
-    is_wrapper = callable(value) and cls is not MethodType and "__wrapped__" in getattr(value, "__dict__", ())
-    return _name_of_code(value.__wrapped__) if is_wrapper else None  # the wrapper's own state is only a cache
+    value = _unwrapped(value)
+    return str(value.__name__) if issubclass(type(value), _NAMED) else None
 
 
-def _digest(value: object) -> str:
+def _unwrapped(value: Any) -> Any:
+    """Return the function within an object that wraps one. The wrapper's own state is only a cache."""
+    is_wrapper = callable(value) and not issubclass(type(value), (*_NAMED, MethodType))
+    return _unwrapped(value.__wrapped__) if is_wrapper and "__wrapped__" in getattr(value, "__dict__", ()) else value
+
+
+def digest_of_repr(value: object) -> str:
+    """Return what a `ReadValue` has for anything but a number."""
     return f"#{checksum(ascii(value)):016x}"

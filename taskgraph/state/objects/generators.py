@@ -8,12 +8,17 @@ function. This relies on the internals of CPython, so a self-test (`FRAMES`) run
 from __future__ import annotations
 
 import types
+import weakref
 import zlib
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any, TypeAlias
 
+from taskgraph.core.system.surroundings import versions
+from taskgraph.core.tasks.stored_code import SAVED_WITH, ForeignCode, is_from_other_python
+from taskgraph.core.tasks.syntax import PYTHON
 from taskgraph.state.cpython.internal import Internal
+from taskgraph.state.registry.adapter import libraries
 from taskgraph.state.registry.kind import Kind, Parts
 
 with suppress(ImportError):  # the build omits this extension if it does not compile on a new Python
@@ -27,6 +32,10 @@ It consists of the position in the code, the indices of the frame's entries that
 """
 
 Suspended: TypeAlias = "types.GeneratorType[Any, Any, Any]"
+
+
+TRANSLATED = weakref.WeakSet[object]()
+"""The generators that were restored from the frames of other bytecode. Their positions are not the saved ones."""
 
 
 def _sums(terms: tuple[int, ...]) -> Any:
@@ -90,9 +99,43 @@ def continue_at(generator: Suspended, content: tuple[int, Frame | None]) -> None
     """Make `generator` continue from `content`, which was saved from a generator of the same function."""
     checksum, frame = content
     if frame is not None and checksum != zlib.crc32(generator.gi_code.co_code):
-        raise ValueError(f"the code of {generator.__qualname__} has changed since the state was saved")
+        frame = _translated(generator, frame)
     FRAMES.require()
     generator_frames.set_frame(generator, frame)
+
+
+def _translated(generator: Suspended, saved: Frame) -> Frame:
+    """Return a frame of other bytecode as one of this generator. Raise unless an adapter has an example of it."""
+    variables = [one for one in saved[2] if one is not None]
+    for examples in libraries.examples if variables and saved[3] is None and min(saved[1], default=0) >= 0 else ():
+        for example in examples(variables[0]):
+            frame = frame_of(example) if getattr(example, "gi_code", None) is generator.gi_code else None
+            if frame is not None and min(frame[1], default=0) >= 0 and _types(frame[2]) == _types(variables):
+                given = iter(variables)
+                TRANSLATED.add(generator)
+                return frame[0], frame[1], [one if one is None else next(given) for one in frame[2]], None
+    raise _why_other_code(generator)
+
+
+def _types(values: list[Any]) -> list[type]:
+    """Return the types of a frame's values after the first. All iterators have one."""
+    return [Iterator if isinstance(one, Iterator) else type(one) for one in values if one is not None][1:]
+
+
+def _why_other_code(generator: Suspended) -> Exception:
+    """Return the error for a frame that belongs to other bytecode."""
+    what = f"the suspended generator {generator.__qualname__}"
+    if is_from_other_python():
+        return ForeignCode.of(what, SAVED_WITH["Python"])
+    module = "" if generator.gi_frame is None else str(generator.gi_frame.f_globals.get("__name__"))
+    if (name := module.partition(".")[0]) in SAVED_WITH and versions().get(name, SAVED_WITH[name]) != SAVED_WITH[name]:
+        return ForeignCode.of(what, SAVED_WITH[name], versions()[name], name)
+    if "Python" in SAVED_WITH:
+        return ValueError(f"the code of {generator.__qualname__} has changed since the state was saved")
+    return ForeignCode(
+        f"{what} was saved with another Python than {PYTHON}, which was not recorded, or with other source. The saved "
+        "work is kept: resume it with the Python and the source that have saved it"
+    )
 
 
 def reduce_generator(generator: Suspended) -> tuple[Any, ...]:

@@ -25,6 +25,7 @@ from typing import Any
 from taskgraph._native.state.interpreter import listen
 from taskgraph.core.system.file_use import FILE_USE, Caller, is_for_update
 from taskgraph.core.system.origin import has_own_files, is_of_program, is_own_work, own_work
+from taskgraph.core.tasks.stored_code import refuse_foreign
 from taskgraph.state.outputs import emptied_files
 from taskgraph.state.outputs.program import PROGRAM
 from taskgraph.state.registry import patches
@@ -52,11 +53,14 @@ _shared_caller = lru_cache(256)(Caller)
 
 
 def watch() -> None:
-    """Install the audit hook, which calls the `listeners`. Python cannot remove a hook."""
+    """Install the audit hook, which calls the `listeners` and `refuse_foreign`. Python cannot remove a hook."""
     listen(_dispatch)
 
 
 def _dispatch(event: str, arguments: tuple[Any, ...]) -> None:
+    if event in ("code.__new__", "marshal.loads"):
+        refuse_foreign(event, arguments)
+        return
     if event == "open" and type(arguments[0]) is str and arguments[0].endswith(".pyc"):
         return  # each import would pay for all listeners, and thousands of them would fill their lists
     if (caller := sys._getframe().f_back) and str(caller.f_globals.get("__name__")).startswith(_WITH_ONLY_OWN_FILES):

@@ -272,6 +272,8 @@ class Libraries:
         By class name, how instances are distributed over the ranks (see `taskgraph.state.registry.layouts`).
     batchings
         Functions that return the `taskgraph.state.saving.position.Batching` of a data loader, or None.
+    examples
+        See `taskgraph.state.saving.for_adapters.register_examples`.
     on_disk
         Functions that return whether an object is a writable array in a file.
     uses_devices
@@ -299,6 +301,7 @@ class Libraries:
     layouts: dict[str, Callable[[Any], Any]] = field(default_factory=dict)
     shards: dict[str, Callable[[Any], Any]] = field(default_factory=dict)
     batchings: list[Callable[[Any], Any]] = field(default_factory=list)
+    examples: list[Callable[[Any], Iterable[Any]]] = field(default_factory=list)
     on_disk: list[Callable[[Any], bool]] = field(default_factory=list)
     uses_devices: list[Callable[[], bool]] = field(default_factory=list)
     select_device: dict[str, Callable[[int], Any]] = field(default_factory=dict)

@@ -4,14 +4,11 @@ This is a three-way merge, as in version control. A checkpoint stores a digest o
 before the first step. If the setup code now produces another initial value, the user has edited it. If the saved value
 differs from the initial one, the loop has changed it.
 
-==========================  =============================================================================
 the edited value            the job uses
-==========================  =============================================================================
 is unchanged by the loop    the new value
 was changed by the loop     the saved value (a *conflict*). The resume fails if the type or shape differs
 is new in the program       the new value
 is gone from the program    nothing: it is dropped
-==========================  =============================================================================
 
 Values are identified by their *paths*, such as ``model.layers[0].weight``.
 """
@@ -31,7 +28,9 @@ import numpy as np
 
 from taskgraph.config import Inputs
 from taskgraph.core.checkpoints.inputs import describe
+from taskgraph.core.system.surroundings import upgrades
 from taskgraph.core.system.volatile import stamp_of_run
+from taskgraph.core.tasks.stored_code import SAVED_WITH, ForeignCode, is_from_other_python
 from taskgraph.data_classes import NamedTuple
 from taskgraph.state.comparing.clocks import Times, is_reading, times_among
 from taskgraph.state.finding.digest import Prints
@@ -203,11 +202,13 @@ class Merge:
     def keep_only_renewed(self, variables: Iterable[str]) -> list[str]:
         """Forget all edits but the values that contain one of some environment variables, and return their paths.
 
-        So a renewed token is used. Other values, such as a random name for the run, differ without any edit.
+        So a renewed token is used. Other values, such as a random name for the run, differ without any edit. After
+        an upgrade, new paths count too: a library may add attributes, and Python 3.12 the variables of comprehensions.
         """
         texts = [os.environ[name].strip() for name in variables if os.environ.get(name)]
         self._changed = [path for path in self._changed if _contains(self._new[path], texts)]
-        self._added, self._gone = [], []
+        if not (self._added and is_after_upgrade()):
+            self._added, self._gone = [], []
         return self._changed
 
     def restore(self, packed: Packed, *, may_rename: bool, drawn: Literal["refuse", "keep"] | None = None) -> str:
@@ -263,6 +264,8 @@ class Merge:
     def _restore(self, packed: Packed, *, may_rename: bool) -> None:
         try:
             saved = self._state.load(packed, self._find)
+        except ForeignCode:
+            raise
         except Exception as error:  # for example, the pickle names a class that the program has dropped
             raise Unkeepable("the program", f"changed, and cannot read its checkpoint: {error}") from None
         contents = {self._now(path): content for path, content in saved.contents}
@@ -388,6 +391,11 @@ class Merge:
 
 
 _UNKNOWN = object()
+
+
+def is_after_upgrade() -> bool:
+    """Return whether another version of Python or of a library has written the checkpoint in use."""
+    return is_from_other_python() or bool(upgrades(SAVED_WITH))
 
 
 def _contains(entry: Entry, texts: list[str]) -> bool:

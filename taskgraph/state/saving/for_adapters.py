@@ -334,6 +334,16 @@ def register_batching(find: Callable[[Any], Any]) -> None:
     libraries.batchings.append(find)
 
 
+def register_examples(examples: Callable[[Any], Iterable[Any]]) -> None:
+    """Let a suspended generator of a library, such as a sampler's, resume under another Python or library version.
+
+    `examples` gets the first argument of a saved generator. If it knows that object, it yields new generators of the
+    same function and with the same settings, suspended at each place in turn. The saved variables continue at the first
+    place that has variables of the same types.
+    """
+    libraries.examples.append(examples)
+
+
 def lacks_position(iterable: object) -> str | None:
     """Return the declared reason why a loop cannot resume from the ``state_dict`` of an iterable, or None."""
     declared = adapter_of(type(iterable)).lacks_position

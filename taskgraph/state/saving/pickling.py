@@ -38,6 +38,7 @@ from taskgraph.core.tasks.device_memory import DeviceMemory
 from taskgraph.core.tasks.framework import Stored
 from taskgraph.core.tasks.pickled_names import Unpickler, is_at_module_level, reduce_ours
 from taskgraph.core.tasks.pickled_names import find as find_ours
+from taskgraph.core.tasks.stored_code import reduce_code
 from taskgraph.state.cpython.flow import assigned
 from taskgraph.state.cpython.sets import fill_set, layout_of
 from taskgraph.state.finding.entries import LeftOut
@@ -100,6 +101,10 @@ def unpack(parts: Sequence[Stored]) -> Any:
 NO_TASK = object()
 """The value of the `task` argument when there is no task."""
 
+_OF_CODE = (
+    "argcount", "posonlyargcount", "kwonlyargcount", "nlocals", "stacksize", "flags", "code", "consts", "names",
+    "varnames", "filename", "name", "qualname", "firstlineno", "linetable", "exceptiontable", "freevars", "cellvars",
+)  # fmt: skip
 _DEPTH = 10_000
 _CONTAINERS = (list, tuple, dict)
 _MOST_NESTED = 100
@@ -410,7 +415,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             if shared := memory.reduce(value, is_state):
                 return shared
         if isinstance(value, types.CodeType):
-            return _code, (value.co_filename, *self.dispatch_table[types.CodeType](value))
+            return reduce_code(value, _code_of, _outline(value))
         if view := reduce_dict_view(value) or reduce_memoryview(value):
             return view
         if isinstance(value, weakref.ref):
@@ -555,11 +560,23 @@ class _Ended:
     pass
 
 
-def _code(file: str, make: Callable[..., types.CodeType], arguments: Sequence[object]) -> types.CodeType:
-    """Recreate a code object with its file name, which cloudpickle omits.
+def _outline(code: types.CodeType) -> list[object]:
+    """Return the arguments of `types.CodeType`, with such a list in place of each code object among the constants.
 
-    The file name distinguishes the program's code from that of libraries.
+    Unlike `marshal`, this leaves the constants to the pickler, which preserves the order of a set.
     """
+    constants = tuple(_outline(one) if isinstance(one, types.CodeType) else one for one in code.co_consts)
+    return [constants if name == "consts" else getattr(code, f"co_{name}") for name in _OF_CODE]
+
+
+def _code_of(outline: list[Any]) -> types.CodeType:
+    given = dict(zip(_OF_CODE, outline, strict=True))
+    given["consts"] = tuple(_code_of(one) if type(one) is list else one for one in given["consts"])
+    return types.CodeType(*given.values())
+
+
+def _code(file: str, make: Callable[..., types.CodeType], arguments: Sequence[object]) -> types.CodeType:
+    """Load the code that earlier releases have stored. cloudpickle omits its file name."""
     return make(*arguments).replace(co_filename=file)
 
 

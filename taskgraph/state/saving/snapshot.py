@@ -43,6 +43,7 @@ from taskgraph.state.finding.listing import sizes_of
 from taskgraph.state.finding.outside import Outside
 from taskgraph.state.finding.walk import Refused, RefusedPart, Unkeepable, reach, walk
 from taskgraph.state.objects import random_state, settings
+from taskgraph.state.objects.generators import TRANSLATED
 from taskgraph.state.objects.kinds import BASE, LOCK, OBJECT, SCRATCH, SEQUENCE, can_be_pickled, kind_of
 from taskgraph.state.objects.locks import is_held
 from taskgraph.state.objects.packed import Packed
@@ -69,6 +70,8 @@ A smaller one is always stored: it may come from `np.empty`, and so hold differe
 WATCHED = 1 << 20
 """A read-only array of more bytes than this is not checked for changes, unless the program makes arrays writable."""
 
+_ANNOTATIONS = ".__dict__['__annotations__']"
+"""The wrapper of a function, such as a cache, has this item only before Python 3.14."""
 _ALIGNED = 4096
 """The largest alignment, in bytes, that a program is assumed to give its arrays (see `LoopState._realign_buffers`)."""
 
@@ -563,6 +566,10 @@ class LoopState:
         now = {name: one for name, one in self._variables().items() if name in saved.variables}
         prints = self._fingerprint(now, saved.prints)
         changed = [path for path in differing(saved.prints, prints) if not self._is_in_scratch(path)]
+        changed = [path for path in changed if _ANNOTATIONS not in path]
+        if changed and TRANSLATED:
+            translated = [path for path, one, _ in reach(now, self._leave_out) if id(one) in map(id, TRANSLATED)]
+            changed = [path for path in changed if path not in translated]
         if changed:
             moved = self._realign_buffers(now, saved.prints, prints)
             changed = [path for path in changed if path not in moved]
@@ -583,6 +590,8 @@ class LoopState:
 
     def _scratch_placeholder(self, path: str) -> object:
         """Return a placeholder for a saved path that is now within a scratch object. Any other path is an error."""
+        if path.endswith(_ANNOTATIONS):
+            return {}
         if not self._is_in_scratch(path):
             raise Unkeepable(path, "in the saved state, but not in the program")
         return LeftOut(path)

@@ -11,15 +11,14 @@ from __future__ import annotations
 
 import ast
 import copy
-import linecache
 import re
 import warnings
 from collections.abc import Callable, Container, Iterable, Mapping
-from functools import lru_cache
 from itertools import islice
 from types import CodeType, FrameType
 from typing import Any, cast
 
+from taskgraph.core.tasks.syntax import definition_of, tree_of_file
 from taskgraph.state.cpython.flow import SEE_ALL
 
 Path = tuple[str, ...]
@@ -36,22 +35,22 @@ class StepCounts:
 
     Attributes
     ----------
-    texts
-        For the code of each function that has been added, a description of its source without these numbers.
+    trees
+        For the code of each function that has been added, its syntax tree without these numbers.
     """
 
     def __init__(self) -> None:
-        self.texts: dict[CodeType, str] = {}
+        self.trees: dict[CodeType, ast.AST] = {}
         self._for_steps: set[Path] = set()
         self._for_others: set[Path] = set()
 
     def add_function(self, code: CodeType, names: Mapping[str, Any]) -> None:
         """Add a function of the module with the namespace `names`, if it may have a loop and its source is known."""
         may_loop = _FUNCTION in code.co_names and SEE_ALL.isdisjoint(code.co_names)
-        if may_loop and len(found := definitions(code, names)) == 1:
+        if may_loop and (found := tree_of_function(code)):
             module = () if names.get("__name__") == "__main__" else path_of(str(names.get("__name__")))
             own = *code.co_varnames, *code.co_cellvars, *code.co_freevars
-            self.texts[code] = ast.dump(self.add(found[0], lambda path: path if path[0] in own else module + path))
+            self.trees[code] = self.add(found, lambda path: path if path[0] in own else module + path)
 
     def add(self, tree: Any, in_program: Callable[[Path], Path] = lambda path: path) -> ast.AST:
         """Add a function or a ``for`` statement. Return a copy without all that only computes a number of steps.
@@ -89,9 +88,10 @@ class StepCounts:
 
 
 def loop_at(frame: FrameType) -> ast.For | None:
-    """Return the ``for`` statement that a frame is beginning, if its source is known."""
-    line = next(islice(frame.f_code.co_positions(), frame.f_lasti // 2, None))[0] or 0
-    loops = (one for one in _nodes_of(frame.f_code, frame.f_globals) if isinstance(one, ast.For))
+    """Return the ``for`` statement that a frame is beginning. If an import hook has changed it, that of its file."""
+    tree, code = definition_of(frame.f_code) or (tree_of_file(frame.f_code.co_filename), frame.f_code)
+    line = next(islice(code.co_positions(), frame.f_lasti // 2, None))[0] or 0
+    loops = (one for one in ast.walk(tree) if isinstance(one, ast.For))
     return next((one for one in loops if one.lineno <= line <= (one.iter.end_lineno or 0)), None)
 
 
@@ -128,28 +128,10 @@ def _overlap(one: Path, other: Path) -> bool:
     return all(a == b for a, b in zip(one, other, strict=False))
 
 
-def _nodes_of(code: CodeType, names: Mapping[str, Any]) -> list[ast.AST]:
-    return _nodes_in("".join(linecache.getlines(code.co_filename, dict(names))))
-
-
-@lru_cache(8)
-def _nodes_in(source: str) -> list[ast.AST]:
-    try:
-        with warnings.catch_warnings(action="ignore"):
-            return list(ast.walk(ast.parse(source)))
-    except SyntaxError:
-        return []
-
-
-def definitions(code: CodeType, names: Mapping[str, Any]) -> list[ast.AST]:
-    """Return the syntax trees that may be those of a function. A line may have several lambdas."""
-    return [
-        one
-        for one in _nodes_of(code, names)
-        if isinstance(one, ast.FunctionDef | ast.Lambda)
-        and getattr(one, "name", "<lambda>") == code.co_name
-        and min(part.lineno for part in (one, *getattr(one, "decorator_list", ()))) == code.co_firstlineno
-    ]
+def tree_of_function(code: CodeType) -> ast.FunctionDef | ast.Lambda | None:
+    """Return the syntax tree of a function, if it is known."""
+    found = definition_of(code)
+    return found.node if found and isinstance(found.node, ast.FunctionDef | ast.Lambda) else None
 
 
 class _Reads(ast.NodeVisitor):

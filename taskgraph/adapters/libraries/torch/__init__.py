@@ -40,7 +40,7 @@ from taskgraph.adapters.libraries.torch.tensors import (
     state_of_module,
     torch,
 )
-from taskgraph.adapters.loaders import register_batching, register_cursor
+from taskgraph.adapters.loaders import register_batching, register_cursor, register_examples
 
 _MOMENTS = dict.fromkeys(("Adam", "AdamW", "Adamax", "NAdam", "RAdam", "Adadelta"), 2) | {"RMSprop": 1}
 """How many tensors an optimizer keeps for each parameter, apart from those that its options ask for."""
@@ -156,5 +156,6 @@ register_arrays(shared_memory=Storages, uses_devices=accelerators.uses_devices, 
 register_devices("torch", accelerators.select_device, {torch.Tensor: reduce_pending, torch.device: reduce_device})
 register_cursor(cursor.cursor_for)
 register_batching(cursor.batching_of)
+register_examples(cursor.examples_of)
 when_steps_begin(saving.announce_saves)
 replace_function("torch.utils.data.DataLoader._get_iterator", workers.with_batches)

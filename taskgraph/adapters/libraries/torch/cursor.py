@@ -55,7 +55,10 @@ class LoaderCursor:
     def resume(self, step: int, place: bytes) -> Iterator[Any] | None:
         """Return the iterator at its place. None: it was not saved."""
         if place.startswith(b"\x80"):  # as each pickle does
-            return self._parts.load(place)
+            try:
+                return self._parts.load(place)
+            except ValueError:  # a sampler is a generator, whose frame fits only its own bytecode
+                place = b"its sampler was saved with another version of Python or PyTorch, or with other code"
         say_reloading(step, place.decode())
         return None
 
@@ -100,6 +103,30 @@ def batching_of(one: Any) -> Batching | None:
         return Batching()
     samples = (batches.batch_size if is_batched else 1) * sampler.num_replicas
     return Batching(samples, len(batches), len(sampler.dataset), f"seed {sampler.seed}" if sampler.shuffle else "")
+
+
+def examples_of(sampler: Any) -> Iterator[Iterator[Any]]:
+    """Yield the generators of small samplers that are like one of PyTorch's, before their first item and after each."""
+    data, function = torch.utils.data, getattr(type(sampler), "__iter__", None)
+    generator = None if getattr(sampler, "generator", None) is None else torch.Generator()
+    if function is data.BatchSampler.__iter__:
+        like = [data.BatchSampler(range(2), 1, sampler.drop_last)]
+    elif function is data.RandomSampler.__iter__:  # it draws whole rounds, and then the rest
+        like = [data.RandomSampler(range(2), sampler.replacement, count, generator) for count in (33, 1)]
+    elif function is data.SubsetRandomSampler.__iter__:
+        like = [data.SubsetRandomSampler([0], generator)]
+    else:
+        like = [data.WeightedRandomSampler([1], 1, generator=generator)]
+        like = like if function is data.WeightedRandomSampler.__iter__ else []
+    for items in map(iter, like):
+        yield items
+        while _advance(items):
+            yield items
+
+
+def _advance(items: Iterator[Any]) -> bool:
+    with torch.random.fork_rng(devices=[]):
+        return next(items, None) is not None
 
 
 def cursor_for(source: Iterable[Any]) -> LoaderCursor | None:
