@@ -13,6 +13,7 @@ TESTS=(
     tests/core/engine/test_same_everywhere.py
     tests/core/rank/test_waiter.py
     tests/core/tasks/test_protect_without_copy.py
+    tests/core/tasks/test_{syntax,stored_code}.py
     tests/test_limits.py
 )
 
@@ -38,4 +39,12 @@ for version in $PYTHONS; do
             python -m pytest -q -W error -n "${JOBS:-2}" -m soak "${left_out[@]}" tests/state/test_corpus.py::test_it_is_kept
     ) || failed+=" $version"
 done
+
+# Programs are stopped under the oldest Python, and resumed under the newest.
+mapfile -t ordered < <(tr ' ' '\n' <<<"$PYTHONS" | sort -V)
+oldest=${ordered[0]} newest=${ordered[-1]}
+if [ "$oldest" != "$newest" ]; then
+    PATH=$home/test$newest/bin:$PATH python tests/released/across.py "$home/test$oldest/bin/python" ||
+        failed+=" $oldest to $newest"
+fi
 [ -z "$failed" ] || fail "the tests failed with Python$failed"

@@ -10,6 +10,7 @@ import sys
 import tarfile
 import tempfile
 from collections.abc import Sequence
+from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
@@ -59,13 +60,15 @@ def with_torch(ranks: int) -> tuple[str, ...]:
     return *_SUPERVISOR, "--torch", "-n", str(ranks), "--"
 
 
-def run(directory: Path, program: str, launcher: Sequence[str] = (), **environ: str) -> Outcome:
+def run(
+    directory: Path, program: str, launcher: Sequence[str] = (), *, python: str = sys.executable, **environ: str
+) -> Outcome:
     """Run a program in a directory, with its checkpoints there."""
     if program in WITH_JOURNAL:
         launcher = *_SUPERVISOR, "-n", "1", "--"
     elif program in WITH_RANKS:
         launcher = launcher or with_torch(WITH_RANKS[program])
-    command = [*launcher, sys.executable, "-B", prepare(directory, program)]
+    command = [*launcher, python, "-B", prepare(directory, program)]
     environ = {**os.environ, **ENVIRON, **environ}
     done = subprocess.run(command, cwd=directory, env=environ, capture_output=True, text=True, timeout=LIMIT_S)
     if "DIE_AT" in environ:
@@ -93,7 +96,12 @@ def _pack(release: str, program: str, directory: Path) -> None:
             archive.add(path, path.name, filter=anonymous)
 
 
-def _to_resume(program: str) -> dict[str, str]:
+def accepted(program: str) -> dict[str, str]:
+    """Return the variables with which a program begins."""
+    return {"TASKGRAPH_STRICT": "0"} if program in WITH_SUMS else {}
+
+
+def to_resume(program: str) -> dict[str, str]:
     """Return the variables that continue a stopped run. Tasks read ``STOP_AT``, so it belongs to their computation."""
     if program in ("graph_settled", *WITH_JOURNAL):  # it repeats the epoch of its stop, or had ``DIE_AT``
         return {"TASKGRAPH_RESUME": "changed"}
@@ -104,23 +112,23 @@ def write(release: str, program: str) -> dict[str, object]:
     """Write a sample with the taskgraph that Python finds, and check that the same taskgraph resumes from it."""
     with tempfile.TemporaryDirectory() as scratch:
         whole, stopped, resumed = (Path(tempfile.mkdtemp(dir=scratch)) for _ in range(3))
-        accepted = {"TASKGRAPH_STRICT": "0"} if program in WITH_SUMS else {}
-        result = run(whole, program, (), **accepted).result
+        result = run(whole, program, (), **accepted(program)).result
         if program == "graph":  # two runs on two ranks, so that the order of runs matters
             for step in ("3", "11"):
                 run(stopped, program, ("mpirun", *_LAUNCHER), STOP_AT=step, TASKGRAPH_RESUME="changed")
         elif program == "graph_on_disk":  # one process would leave its calls to the next run
             run(stopped, program, ("mpirun", *_LAUNCHER), STOP_AT="5")
         else:
-            run(stopped, program, (), STOP_AT="5", **accepted)
+            run(stopped, program, (), STOP_AT="5", **accepted(program))
         if program in WITH_JOURNAL:  # so that the files are ahead of the checkpoint
             run(stopped, program, DIE_AT="8", TASKGRAPH_RESUME="changed")
         _pack(release, program, stopped)
         unpack(release, program, resumed)
-        environ = _to_resume(program)
+        environ = to_resume(program)
         again = run(resumed, program, **environ)
     assert result is not None and again.result == result and again.steps[0] > 0, (result, again)
-    return {"python": list(sys.version_info[:2]), "steps": again.steps, "result": result, "environ": environ}
+    recorded = {"python": list(sys.version_info[:2]), "steps": again.steps, "result": result, "environ": environ}
+    return recorded | {"has_syntax": find_spec("taskgraph.core.tasks.syntax") is not None}
 
 
 if __name__ == "__main__":
