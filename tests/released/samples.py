@@ -51,7 +51,7 @@ ENVIRON = {
 def prepare(directory: Path, program: str) -> str:
     """Copy a program into the directory in which it will run. Return a path to it that names no directory."""
     for name in ("sample", program):
-        shutil.copy(HERE / "programs" / f"{name}.py", directory)
+        shutil.copy2(HERE / "programs" / f"{name}.py", directory)  # a pool distrusts a module that was just written
     return f"/proc/self/cwd/{program}.py"
 
 
