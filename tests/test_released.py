@@ -135,6 +135,27 @@ def test_an_edit_elsewhere_is_told_apart_only_by_the_python_that_has_written_it(
         assert (done.status, stored_work(tmp_path)) == (1, before), done.stderr
 
 
+@pytest.mark.parametrize("release", ["7ec8876", "7ec8876-3.14"])
+@pytest.mark.parametrize("program", ["graph_closures", "run_closures"])
+def test_with_digests_of_syntax_any_python_tells_it_apart(resume, tmp_path, release, program):
+    samples.unpack(release, program, tmp_path)
+    done = resume(tmp_path, release, program, elsewhere)
+    assert (done.status, samples.Outcome.of(done.stdout)) == (0, expected(release, program)), done.stderr
+
+
+def test_the_variables_of_a_closure_are_restored_beside_a_new_value(resume, tmp_path):
+    def edit(source):
+        source = source.replace("    offset =", "    unused = [1]\n    offset =").replace(
+            "+ early(", "* len(unused) + early("
+        )
+        return source.replace('name="run_closures"', 'name="run_closures", resume="changed"')
+
+    samples.unpack("7ec8876-3.14", "run_closures", tmp_path)
+    done = resume(tmp_path, "7ec8876-3.14", "run_closures", edit)
+    assert "unused is new" in done.stderr
+    assert (done.status, samples.Outcome.of(done.stdout)) == (0, expected("7ec8876-3.14", "run_closures"))
+
+
 def test_an_edit_of_the_tasks_never_resumes_a_release(resume, tmp_path):
     samples.unpack("2799431-3.14", "graph_loaded", tmp_path)
     done = resume(tmp_path, "2799431-3.14", "graph_loaded", lambda source: source.replace("1000 * epoch", "9 * epoch"))

@@ -90,6 +90,8 @@ def translated(stored: JobFacts, reader: ValueReader) -> JobFacts:
             values[path] = stored.values[path] if path in unknown else reader.values[path]
     if is_foreign:
         values |= {path: ReadValue(FOREIGN, FOREIGN, True) for path in unknown if path in values}
+        # The constructor of a named tuple follows from its fields, which are among the values.
+        values |= {path: reader.values[path] for path in unknown if reader.code_at[path].co_names == ("_tuple_new",)}
     version = RULES + stored.version[1:] if stored.rules == "2" else stored.version
     return replace(stored, version=version, code=code, values=values)
 

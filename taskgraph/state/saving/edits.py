@@ -22,6 +22,7 @@ import re
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from types import CellType
 from typing import Any, Literal
 
 import numpy as np
@@ -35,7 +36,7 @@ from taskgraph.data_classes import NamedTuple
 from taskgraph.state.comparing.clocks import Times, is_reading, times_among
 from taskgraph.state.finding.digest import Prints
 from taskgraph.state.finding.entries import Entry, Missing, Slot, entries_of
-from taskgraph.state.finding.walk import Unkeepable
+from taskgraph.state.finding.walk import CELL, Unkeepable
 from taskgraph.state.objects.kinds import BASE, is_data
 from taskgraph.state.objects.packed import Packed
 from taskgraph.state.registry.attributes import ATOMS
@@ -157,7 +158,8 @@ class Merge:
     def __init__(self, state: LoopState, start: Start, *, takes_stamps: bool = True) -> None:
         self._state, self._settings, self._takes_stamps = state, start.settings, takes_stamps
         self._new = state.entries()
-        self._aliases = state.aliases(self._new)
+        self._aliases, self._known = state.aliases(self._new), set(state.known())
+        self._moved = {old: new for path, new in self._aliases.items() if (old := self._as_saved(path)) != new}
         self._old = {self._now(path, is_slot=True): Began(*one) for path, one in (start.values or {}).items()}
         self._changed = [
             path
@@ -166,6 +168,7 @@ class Merge:
         ]
         self._texts = {path: text_of(self._new[path]) for path in self._changed}  # now: the restore overwrites them
         self.conflicts: list[str] = []
+        self._is_upgrade = False
         self._added = [path for path in self._new if path not in self._old]
         self._gone = [path for path in self._old if path not in self._new]
         self._missing: weakref.WeakValueDictionary[str, Missing] = weakref.WeakValueDictionary()
@@ -183,15 +186,21 @@ class Merge:
 
     def _now(self, path: str, *, is_slot: bool = False) -> str:
         """Translate a saved path to this run, in which a new variable may be a shorter way to the same object."""
-        for _ in range(len(self._aliases)):
+        for _ in range(len(self._moved)):
             ends = [at for at, letter in enumerate(path) if letter in ".[( "]
             if not is_slot:
                 ends.append(len(path))
-            end = next((at for at in ends if path[:at] in self._aliases), None)
-            if end is None or (is_slot and path in self._new):
+            end = next((at for at in ends if path[:at] in self._moved), None)
+            if end is None or path in (self._new if is_slot else self._known):
                 break
-            path = self._aliases[path[:end]] + path[end:]
+            path = self._moved[path[:end]] + path[end:]
         return path
+
+    def _as_saved(self, path: str) -> str:
+        """Return the path that the object of an entry would be saved under. A cell and its content swap theirs."""
+        if path.endswith(CELL):
+            return path.removesuffix(CELL)
+        return path + CELL if type(self._new[path].slot.value) is CellType else path
 
     def read_edits(self, edited: Sequence[str], is_read: Callable[[str], bool]) -> str:
         """Describe the code that is `edited`, and the changed initial values that the loop reads. Empty if none is."""
@@ -207,7 +216,8 @@ class Merge:
         """
         texts = [os.environ[name].strip() for name in variables if os.environ.get(name)]
         self._changed = [path for path in self._changed if _contains(self._new[path], texts)]
-        if not (self._added and is_after_upgrade()):
+        self._is_upgrade = bool(self._added) and is_after_upgrade()
+        if not self._is_upgrade:
             self._added, self._gone = [], []
         return self._changed
 
@@ -276,6 +286,8 @@ class Merge:
             if has_other_form and not self._is_as_it_began(path, contents.pop(path)):
                 raise self._misfit(path)
         self._state.apply(saved._replace(contents=list(contents.items())))
+        if self._is_upgrade:
+            self._state.verify(saved, only_common=True)
 
     def _find(self, path: str) -> object:
         """Return the object that the saved state refers to by `path`, or a placeholder if the program lacks it."""

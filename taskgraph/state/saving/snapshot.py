@@ -562,11 +562,15 @@ class LoopState:
         if added and needs_all:
             raise Unkeepable(added[0], "not in the saved state")
         self.apply(saved)
+        self.verify(saved)
+
+    def verify(self, saved: SavedState, *, only_common: bool = False) -> None:
+        """Raise `Unkeepable` unless the state has the saved checksums: all, or those of the paths that still exist."""
         # Compare only the saved variables. A state that was saved after a `break` has fewer than the loop needs.
         now = {name: one for name, one in self._variables().items() if name in saved.variables}
         prints = self._fingerprint(now, saved.prints)
-        changed = [path for path in differing(saved.prints, prints) if not self._is_in_scratch(path)]
-        changed = [path for path in changed if _ANNOTATIONS not in path]
+        changed = differing(saved.prints, prints, only_common=only_common)
+        changed = [path for path in changed if not (self._is_in_scratch(path) or _ANNOTATIONS in path)]
         if changed and TRANSLATED:
             translated = [path for path, one, _ in reach(now, self._leave_out) if id(one) in map(id, TRANSLATED)]
             changed = [path for path in changed if path not in translated]
@@ -590,8 +594,6 @@ class LoopState:
 
     def _scratch_placeholder(self, path: str) -> object:
         """Return a placeholder for a saved path that is now within a scratch object. Any other path is an error."""
-        if path.endswith(_ANNOTATIONS):
-            return {}
         if not self._is_in_scratch(path):
             raise Unkeepable(path, "in the saved state, but not in the program")
         return LeftOut(path)
@@ -619,7 +621,8 @@ class LoopState:
 
     def load(self, state: Packed, find: Callable[[str], object] | None = None) -> SavedState:
         """Unpickle a state. `find` supplies the object for each saved path that the program does not have."""
-        unpickler = pickling.StateUnpickler(state, self.known() | self._borrowed(), self._task, find=find)
+        absent = find and (lambda path: {} if path.endswith(_ANNOTATIONS) else find(path))
+        unpickler = pickling.StateUnpickler(state, self.known() | self._borrowed(), self._task, find=absent)
         parts = unpickler.load()
         fixed = SavedState._fields.index("hooks")
         return SavedState._make((*parts[:fixed], parts[fixed:], unpickler.iterators))
