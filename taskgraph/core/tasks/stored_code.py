@@ -83,7 +83,7 @@ def writer_of(bytecode: bytes) -> str:
 @cache
 def _own_writer() -> str:
     """Return for which version this Python's bytecode is taken. A later one may look like the last in the table."""
-    return writer_of(writer_of.__code__.co_code)
+    return writer_of(writer_of.__code__.co_code) or PYTHON
 
 
 def refuse_foreign(event: str, arguments: tuple[Any, ...]) -> None:

@@ -57,6 +57,7 @@ def note_constants() -> None:
 
 
 def _constant(module: str, name: str) -> object:
+    module = "types" if module == "_types" else module  # only some versions of Python have the second
     if name in _variables.get(module, ()):
         return _variables[module][name]
     return getattr(importlib.import_module(module), name)

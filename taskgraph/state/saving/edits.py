@@ -274,9 +274,9 @@ class Merge:
     def _restore(self, packed: Packed, *, may_rename: bool) -> None:
         try:
             saved = self._state.load(packed, self._find)
-        except ForeignCode:
-            raise
         except Exception as error:  # for example, the pickle names a class that the program has dropped
+            if self._is_upgrade or isinstance(error, ForeignCode):
+                raise
             raise Unkeepable("the program", f"changed, and cannot read its checkpoint: {error}") from None
         contents = {self._now(path): content for path, content in saved.contents}
         if not may_rename:
