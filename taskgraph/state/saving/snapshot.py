@@ -70,8 +70,8 @@ A smaller one is always stored: it may come from `np.empty`, and so hold differe
 WATCHED = 1 << 20
 """A read-only array of more bytes than this is not checked for changes, unless the program makes arrays writable."""
 
-_ANNOTATIONS = ".__dict__['__annotations__']"
-"""The wrapper of a function, such as a cache, has this item only before Python 3.14."""
+_ANNOTATIONS = ".__dict__['__annotat"
+"""The wrapper of a function has ``__annotations__`` before Python 3.14, and ``__annotate__`` since."""
 _ALIGNED = 4096
 """The largest alignment, in bytes, that a program is assumed to give its arrays (see `LoopState._realign_buffers`)."""
 
@@ -621,7 +621,7 @@ class LoopState:
 
     def load(self, state: Packed, find: Callable[[str], object] | None = None) -> SavedState:
         """Unpickle a state. `find` supplies the object for each saved path that the program does not have."""
-        absent = find and (lambda path: {} if path.endswith(_ANNOTATIONS) else find(path))
+        absent = find and (lambda path: {} if _ANNOTATIONS in path else find(path))
         unpickler = pickling.StateUnpickler(state, self.known() | self._borrowed(), self._task, find=absent)
         parts = unpickler.load()
         fixed = SavedState._fields.index("hooks")
