@@ -84,6 +84,7 @@ def test_new_workers_go_on_with_the_batches_of_pytorchs_own(caplog, dataset, is_
         shuffle = dataset is not Stream
         return DataLoader(dataset(), batch_size=2, shuffle=shuffle, num_workers=2, persistent_workers=is_persistent)
 
+    multiprocessing.set_forkserver_preload([__name__])  # or each of a dozen workers would import PyTorch
     load_adapters()
     theirs = loader()
     theirs._get_iterator = lambda: torch.utils.data.dataloader._MultiProcessingDataLoaderIter(theirs)
