@@ -6,6 +6,7 @@ import gc
 import os
 import random
 import tempfile
+import threading
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import chdir, closing
 from itertools import groupby
@@ -171,6 +172,17 @@ def no_subprocesses_of_other_tests(monkeypatch: pytest.MonkeyPatch) -> None:
     """Hide the servers that earlier tests have left to this process. A signal would discard an epoch for them."""
     began = int(clock_of_machine() * os.sysconf("SC_CLK_TCK"))
     monkeypatch.setattr(stop_signals, "descendants", lambda me: [one for one in descendants(me) if one.start >= began])
+
+
+@pytest.fixture(autouse=True)
+def no_small_pids() -> None:
+    """Use up the ids around the point where they wrap. A job takes a number for its pid only if that is over 1,000."""
+    most = int(Path("/proc/sys/kernel/pid_max").read_text())
+    for _ in range(5000):
+        if 1000 < int(Path("/proc/loadavg").read_text().split()[-1]) < most - 2000:
+            return
+        (thread := threading.Thread()).start()
+        thread.join()
 
 
 @pytest.fixture(autouse=True)
