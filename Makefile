@@ -53,7 +53,7 @@
 # make clean  remove what was made here
 #
 # JOBS is the number of files of tests that run at a time; with JOBS=0 they run in the process of pytest. LAB_JOBS is
-# that number for the clusters and for pythons-test. PYTEST_ADDOPTS=--write-durations updates the table that orders the files.
+# that number for the clusters and for pythons-test. PYTEST_FLAGS=--write-durations updates the table that orders the files.
 # Tests use fixed seeds and pinned packages. SEEDS=random draws new seeds; an empty PINS= takes the newest packages.
 # EXAMPLES is the percentage of their examples that property tests draw: 30, and 100 in the soak tests.
 # PYTHONS="3.12 3.14" chooses the versions for pythons-test, wheels and wheel-test.
@@ -91,7 +91,7 @@ COMPILE_PACKAGES := python -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib || t
 # One more than a small machine has cores, since a job also waits: for a lease, a signal or a launcher.
 JOBS := 3
 PYTEST := python -m pytest -q -W error -o console_output_style=classic -p tests.helpers.checkout -p tests.helpers.parts \
-    -p tests.helpers.by_file --jobs $(JOBS)
+    -p tests.helpers.by_file --jobs $(JOBS) $(PYTEST_FLAGS)
 # Each process builds a cluster of its own, in which the tests mostly wait.
 LAB_JOBS := 2
 LAB_TESTS := python -m pytest -W error -n $(LAB_JOBS)

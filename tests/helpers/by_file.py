@@ -75,6 +75,7 @@ class Files:
                 if not session.shouldfail:
                     self._start(file)
         self._wait(until=0)
+        gc.unfreeze()  # or Triton would report its objects as leaked at the exit
         if session.shouldfail:
             raise session.Failed(session.shouldfail)
         return True
