@@ -11,7 +11,7 @@ import pytest
 
 import taskgraph as tg
 from taskgraph.graph.audit.audit import TIME_SHARE, next_look
-from taskgraph.graph.audit.driver_data import _digests_of
+from taskgraph.graph.audit.driver_data import _digests_of, _is_certain
 from tests.helpers.graph_programs import EPOCHS, Program, killed
 
 
@@ -173,6 +173,7 @@ SHUFFLED = "[Path(f'data/{number}') for number in np.random.default_rng().permut
         (f"DATA = {SHUFFLED}", True),
         pytest.param(f"DATA = dict(enumerate({SHUFFLED}))", True, marks=pytest.mark.soak),
         pytest.param(f"DATA = [{{'file': str(path)}} for path in {SHUFFLED}]", True, marks=pytest.mark.soak),
+        ("DATA = {word: number for number, word in enumerate({f'word {i}' for i in range(50)})}", True),
         ("from mpi4py import MPI; DATA = np.arange(MPI.COMM_WORLD.rank)", False),
         pytest.param("DATA = os.environ", False, marks=pytest.mark.soak),
     ],
@@ -205,9 +206,33 @@ def test_data_that_rounding_or_a_clock_may_have_made_differ_is_only_a_doubt(mpir
 )
 def test_the_order_of_paths_is_data_but_the_directory_of_a_process_is_not(collect):
     def digest(directory, names):
-        return _digests_of({"files": collect([Path(directory, name) for name in names]), "out": Path(directory)})
+        found = _digests_of({"files": collect([Path(directory, name) for name in names]), "out": Path(directory)})
+        return found["files"].whole, found["out"].whole, found["files"].exact
 
     assert digest("/scratch/1", "abcd") == digest("/scratch/2", "abcd") != digest("/scratch/1", "abdc")
+
+
+@pytest.mark.parametrize("count", [2, 40, 2000])
+@pytest.mark.parametrize("value", [int, float, lambda number: number + 2])
+@pytest.mark.parametrize("hold", [dict, lambda table: [1, {"index": table}], lambda table: SimpleNamespace(ids=table)])
+def test_words_in_another_order_are_other_data_only_if_they_have_other_numbers(count, value, hold):
+    words = [f"word {number}" for number in range(count)]
+
+    def digests(pairs):
+        return _digests_of({"index": hold({word: value(number) for number, word in pairs})})["index"]
+
+    usual = digests(enumerate(words))
+    assert _is_certain(usual, digests(enumerate(reversed(words))))
+    assert not _is_certain(usual, digests(reversed(list(enumerate(words)))))
+
+
+def test_so_are_their_vectors_but_a_port_among_the_settings_is_not():
+    def digests(table):
+        return _digests_of({"table": table})["table"]
+
+    vectors = np.eye(3)
+    assert _is_certain(digests(dict(zip("abc", vectors, strict=True))), digests(dict(zip("cab", vectors, strict=True))))
+    assert not _is_certain(digests({"size": 3, "port": 4001}), digests({"size": 3, "port": 4002}))
 
 
 def test_a_seed_is_not_called_useless_if_init_seeds_again_and_draws(warnings_of):

@@ -5,7 +5,8 @@ depend on the placement, and change after a failure. The rank of task 0 posts it
 ranks compare theirs with them.
 
 A difference is certain only in sequences. A single number may be a duration or a port, and floats may be rounded
-differently on another host, unless the driver has drawn random numbers without a seed.
+differently on another host, unless the driver has drawn random numbers without a seed. It is also certain if a
+dictionary has its keys in another order and gives them other values, as a numbering of a set's elements does.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ import numpy as np
 from taskgraph.core.definition import Board, UserCode
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.system.origin import is_of_program
+from taskgraph.data_classes import NamedTuple
 from taskgraph.graph.audit.task_digests import TaskDigests, numbers_of
 from taskgraph.state.comparing.clocks import is_name_of_time, is_reading
 from taskgraph.state.comparing.contents import INTERNAL, Cache, Part
@@ -44,6 +46,38 @@ _ITEM = re.compile(r"\[[\d#(]")
 _compared: dict[str, int] = {}
 """The id of each variable's value when an earlier job compared it. It is not compared again, because that job's tasks
 may have changed it, for example as a cache."""
+
+
+class _Digests(NamedTuple):
+    """The digests of one variable.
+
+    Attributes
+    ----------
+    whole, exact
+        Of all its parts in their order, and of only those in which a difference is certain.
+    keys, order
+        Of the texts that are keys of its dictionaries: sorted, and as they come.
+    by_key
+        Of its parts with their paths, in any order.
+    """
+
+    whole: int
+    exact: int
+    keys: int
+    order: int
+    by_key: int
+
+
+def _is_renumbered(one: _Digests, other: _Digests) -> bool:
+    return one.keys == other.keys and one.order != other.order and one.by_key != other.by_key
+
+
+def _is_certain(one: _Digests, other: _Digests) -> bool:
+    return one.exact != other.exact or _is_renumbered(one, other)
+
+
+def _is_same(one: _Digests, other: _Digests) -> bool:
+    return one.whole == other.whole and not _is_certain(one, other)
 
 
 class DriverData:
@@ -81,14 +115,15 @@ class DriverData:
             return
         self._is_asked = False
         for answer in answers[:1]:
-            digests, others, self._digests = self._digests, json.loads(answer), {}
-            for path in differing(digests, others, only_common=True):
+            digests, self._digests = self._digests, {}
+            others = {path: _Digests(*one) for path, one in json.loads(answer).items()}
+            for path in differing(digests, others, _is_same, only_common=True):
                 finding = (
                     f"{path.removeprefix('global ')} differs between the ranks, and tasks read it: the result depends "
                     "on which rank runs a task. Each rank runs the driver, so give its random numbers a seed, and sort "
                     "what comes from a set or a directory. If the difference is harmless, pass the value to tg.scratch"
                 )
-                yield (_SUBJECT, path), finding, digests[path][1] != others[path][1]
+                yield (_SUBJECT, path), finding, _is_certain(digests[path], others[path])
 
 
 def _is_data(value: object) -> bool:
@@ -107,19 +142,20 @@ def _asks_for_rank(reached: Globals) -> bool:
     return any(isinstance(word, str) and _OWN_RANK.fullmatch(word) for word in words)
 
 
-def _digests_of(values: Mapping[str, object]) -> dict[str, list[int]]:
+def _digests_of(values: Mapping[str, object]) -> dict[str, _Digests]:
     """Return the digests of each variable, leaving out the parts that naturally differ between processes."""
     digests = TaskDigests(SimpleNamespace(**values), marks_internals=True)
     has_drawn = seeds.may_have_drawn()
     return {name: _digest_of(name, parts, has_drawn=has_drawn) for name, parts in digests.with_values(Cache())}
 
 
-def _digest_of(name: str, parts: Iterable[Part], *, has_drawn: bool) -> list[int]:
-    """Return a digest of a variable, and one of only those parts in which a difference is certain.
+def _digest_of(name: str, parts: Iterable[Part], *, has_drawn: bool) -> _Digests:
+    """Return the digests of a variable.
 
     A lone string or path is left out, since it may be specific to one process. Several in a sequence count as data.
     """
     digests, exact, texts, read = list[int](), list[int](), list[str](), set[str]()
+    keys, by_key = list[str](), 0
     for path, value, digest in parts:
         if _is_of_process(name + path, value) or path.rpartition("[")[0] in read:
             continue
@@ -131,8 +167,19 @@ def _digest_of(name: str, parts: Iterable[Part], *, has_drawn: bool) -> list[int
         else:
             digests.append(digest)
             exact += [digest] if _is_exact(value, has_drawn=has_drawn) else []
+            if isinstance(value, dict):
+                keys += (key for key in dict.keys(value) if type(key) is str)
+                by_key += _digest_of_numbering(value)
+            else:
+                by_key += checksum((path, digest))
     texts = _without_own_directory(texts)
-    return [checksum([digests, texts]), checksum([exact, texts])]
+    return _Digests(*map(checksum, ([digests, texts], [exact, texts], sorted(keys), keys)), by_key)
+
+
+def _digest_of_numbering(table: dict[object, object]) -> int:
+    """Return a digest of the numbers that a dictionary gives to texts. The items of a long one have no paths."""
+    numbered = [(key, one) for key, one in dict.items(table) if type(key) is str and type(one) in (int, float)]
+    return checksum(sorted(numbered)) if len(numbered) > _FEW else 0
 
 
 def _is_exact(value: object, *, has_drawn: bool) -> bool:
