@@ -1,6 +1,6 @@
 """JAX: an array returns to its devices, with its sharding. What `jax.jit` returns only calls a function.
 
-Tested with 0.10.
+Tested with 0.12.
 """
 
 from __future__ import annotations
@@ -51,8 +51,10 @@ def _array(shape: tuple[int, ...], dtype: Any, is_weak: bool, sharding: Any, sha
         own = data.copy() if isinstance(data, Readable) else np.array(data)  # on the CPU JAX would keep a view
         pieces.append(jax.device_put(own.view(dtype).reshape(sharding.shard_shape(shape)), device))
     array = jax.make_array_from_single_device_arrays(shape, sharding, pieces)
-    array.aval = array.aval.update(weak_type=is_weak)
-    return array
+    if not is_weak:
+        return array
+    # Only an array that was made from a Python number has a weak type, and an update keeps it.
+    return jax.device_put(jax.numpy.full(shape, np.zeros((), dtype).item()), sharding).at[...].set(array)
 
 
 def _device(platform: str, number: int | None) -> Any:
