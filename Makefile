@@ -124,7 +124,7 @@ test: build $(VENV)/.extra-test
 	@$(MAKE) --no-print-directory tests
 
 # The part of the soak follows the day of the commit. So a failure shows again in the next run, until it is mended.
-DAILY_PARTS := 128
+DAILY_PARTS := 256
 DAILY_PART = $(shell echo $$(( $$(git log -1 --format=%ct 2> /dev/null || date +%s) / 86400 % $(DAILY_PARTS) + 1 )))
 
 test-rest: build $(VENV)/.torch
