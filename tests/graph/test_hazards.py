@@ -179,7 +179,7 @@ SHUFFLED = "[Path(f'data/{number}') for number in np.random.default_rng().permut
     ],
 )
 def test_data_of_the_driver_is_named_if_it_differs_between_ranks_by_accident(mpirun, line, is_named):
-    done = mpirun.run(DRIVER.format(line), ranks=3)
+    done = mpirun.run(DRIVER.format(line), ranks=2)
     assert (done.status, "differs between" in done.stderr) == (is_named, is_named), done
     assert ("NOT PROTECTED: DATA differs between the ranks" in done.stderr) == is_named, done
 

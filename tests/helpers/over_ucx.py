@@ -1,4 +1,4 @@
-"""Jobs of four ranks whose messages go through UCX, and kills at random moments."""
+"""Jobs whose messages go through UCX, and kills at random moments."""
 
 import os
 import random
@@ -36,6 +36,7 @@ class Network:
     options: tuple = ()
     env: dict = field(default_factory=dict)
     limit_s: float = 90.0
+    ranks: int = RANKS
 
     def start(self, program, *arguments, launcher="mpirun", env=None, cwd=None):
         """Start a file or the source of a program under ``mpirun`` or ``taskgraph run``, with ``ucx_recovery``."""
@@ -46,7 +47,7 @@ class Network:
             program = home / "program.py"
         words = [str(program), *map(str, arguments)]
         if launcher == "mpirun":
-            command = mpirun.command(RANKS, words, flags=self.options)
+            command = mpirun.command(self.ranks, words, flags=self.options)
         else:
             command = [
                 sys.executable,
@@ -54,7 +55,7 @@ class Network:
                 "taskgraph",
                 "run",
                 "-n",
-                str(RANKS),
+                str(self.ranks),
                 "--no-replace",
                 *self.options,
                 *words,

@@ -31,38 +31,42 @@ STEPS = {
 
 
 class Node(tg.Task):
-    def __init__(self, name):
-        self.name = name
+    """Takes each kind of step in turn, for `EPOCHS` epochs."""
+
+    def __init__(self, names):
+        self.names = names
 
     def init(self, framework):
-        self.counts = framework.protect("counts", np.zeros((EPOCHS, 2), int))
+        self.counts = framework.protect("counts", np.zeros((len(self.names), EPOCHS, 2), int))
 
     def set_epoch(self, ctx, epoch):
-        self.counts[epoch] = [counter.value for counter in COUNTERS]
-        tags, other = range(len(STEPS[self.name])), 1 - ctx.task_id
-        if "sum" in self.name:
-            ins = outs = [ctx.allreduce(tag) for tag in tags]
+        self.counts[divmod(epoch, EPOCHS)] = [counter.value for counter in COUNTERS]
+        name = self.names[epoch // EPOCHS]
+        tags, other = range(len(STEPS[name])), 1 - ctx.task_id
+        if "sum" in name:
+            ins = outs = [ctx.allreduce((name, tag)) for tag in tags]
         else:
             ins, outs = [ctx.inbound(other, tag) for tag in tags], [ctx.outbound(other, tag) for tag in tags]
         ctx.compose(self.put, outs=outs)
         ctx.compose(lambda ins, outs: [channel.get() for channel in ins], ins=ins)
 
     def put(self, ins, outs):
-        for out, value in zip(outs, STEPS[self.name], strict=True):
-            out.put(value, copy="lent" not in self.name)
+        name = self.names[self.ctx.epoch // EPOCHS]
+        for out, value in zip(outs, STEPS[name], strict=True):
+            out.put(value, copy="lent" not in name)
 
     def exit(self):
-        return np.diff(self.counts, axis=0)[5:].min(axis=0).tolist()
+        return dict(zip(self.names, np.diff(self.counts, axis=1)[:, 5:].min(axis=1).tolist(), strict=True))
 
 
 found = {}
-for name in STEPS:
-    # Only short epochs are sure to do without a snapshot.
-    EPOCHS, every = (30, 1000) if "MiB" in name or "long" in name else (500, None)
-    job = tg.Job("counted", 2, epochs=EPOCHS, backups=1, protect_every=every, progress="off")
-    job.set_task_builder(lambda task_id, name=name: Node(name))
+# Only short epochs are sure to do without a snapshot.
+for is_long, EPOCHS, every in (False, 500, None), (True, 30, 1000):
+    names = [name for name in STEPS if ("MiB" in name or "long" in name) == is_long]
+    job = tg.Job("counted", 2, epochs=EPOCHS * len(names), backups=1, protect_every=every, progress="off")
+    job.set_task_builder(lambda task_id, names=names: Node(names))
     if status := job.start():
         sys.exit(status)
-    found[name] = job.results[0]
+    found |= job.results[0]
 if job.is_main:
     print(json.dumps(found))

@@ -11,7 +11,10 @@ from tests.helpers import over_ucx
 from tests.helpers.over_ucx import BLOCKED_QUEUE, RING, SHARED_MEMORY, TCP, WITH_BACKUPS, results
 from tests.programs.large_ring import expected
 
-pytestmark = over_ucx.needs_own_network
+pytestmark = [over_ucx.needs_own_network, pytest.mark.slow]
+
+TWO_RANKS, THREE_RANKS = (replace(SHARED_MEMORY, ranks=ranks) for ranks in (2, 3))
+"""Each rank costs a second. Two are enough for a job in which none dies."""
 
 
 def program(*, before="", in_epoch_3="pass", after="", options=""):
@@ -52,7 +55,7 @@ sys.exit(status)
 
 
 def test_a_healthy_job_prints_nothing_but_its_result():
-    done = SHARED_MEMORY.run(program())
+    done = TWO_RANKS.run(program())
     assert (done.status, done.stdout, done.stderr) == (0, "sum 40\n", ""), done
 
 
@@ -129,13 +132,13 @@ def test_a_receive_of_a_message_whose_sender_has_died_halfway_ends_the_launch():
     source = program(
         before=WORLD, in_epoch_3=f"rank == 0 and time.sleep(1); {dies}", after="rank or world.recv(source=2)"
     )
-    done = SHARED_MEMORY.run(source, env={"UCX_RNDV_THRESH": "inf", "UCX_MM_FIFO_SIZE": "16"})
+    done = THREE_RANKS.run(source, env={"UCX_RNDV_THRESH": "inf", "UCX_MM_FIFO_SIZE": "16"})
     assert done.status and "sum 40" in done.stdout and "needs rank 2, which has died" in done.stderr, done
 
 
 def test_a_whole_message_is_received_after_its_sender_has_died():
     dies = "rank == 2 and (world.send('bye', 0), os.kill(os.getpid(), signal.SIGKILL))"
-    done = SHARED_MEMORY.run(program(before=WORLD, in_epoch_3=dies, after="rank or print(world.recv(source=2))"))
+    done = THREE_RANKS.run(program(before=WORLD, in_epoch_3=dies, after="rank or print(world.recv(source=2))"))
     assert (done.status, done.stdout) == (0, "sum 40\nbye\n"), done
 
 
@@ -162,7 +165,7 @@ DIE_WHILE_WRITING = """
 
 def test_a_death_that_blocks_a_queue_in_shared_memory_costs_a_relaunch():
     source = program(before=DIE_WHILE_WRITING, in_epoch_3="is_victim and die_while_writing()")
-    done = SHARED_MEMORY.run(source, launcher="taskgraph run")
+    done = THREE_RANKS.run(source, launcher="taskgraph run")
     assert done.status == 0 and done.stdout == "sum 40\n" and BLOCKED_QUEUE in done.stderr, done
 
 
@@ -197,21 +200,21 @@ def test_a_broken_connection_is_not_taken_for_a_death():
     ],
 )
 def test_without_the_option_or_a_way_a_job_runs_and_says_how_to_survive(variable, options, env, warning):
-    done = SHARED_MEMORY.run(program(options=options), env=env | {"TASKGRAPH_UCX_RECOVERY": variable})
+    done = TWO_RANKS.run(program(options=options), env=env | {"TASKGRAPH_UCX_RECOVERY": variable})
     assert done.status == 0 and "sum 40\n" in done.stdout, done
-    assert warning in done.stderr and "start it with: taskgraph run -n 4" in done.stderr, done
+    assert warning in done.stderr and "start it with: taskgraph run -n 2" in done.stderr, done
 
 
 def test_where_a_file_turns_the_registration_cache_off_the_supervisor_relaunches_as_without_the_option(tmp_path):
     (tmp_path / "ucx.conf").write_text("UCX_RCACHE_ENABLE=n\n")
     source = program(in_epoch_3="is_victim and os.kill(os.getpid(), signal.SIGKILL); time.sleep(2)")
-    done = SHARED_MEMORY.run(source, launcher="taskgraph run", cwd=tmp_path)
+    done = THREE_RANKS.run(source, launcher="taskgraph run", cwd=tmp_path)
     assert (done.status, done.stdout) == (0, "sum 40\n") and "UCX_RCACHE_ENABLE" in done.stderr, done
     assert "launching it again" in done.stderr, done
 
 
 def test_under_another_version_of_open_mpi_the_option_is_refused_for_that_reason():
-    done = SHARED_MEMORY.run("import os; os.environ['OMPI_VERSION'] = '6.0.0'" + program())
+    done = TWO_RANKS.run("import os; os.environ['OMPI_VERSION'] = '6.0.0'" + program())
     assert (done.status, done.stdout) == (0, "sum 40\n") and "ucx_recovery needs Open MPI 5" in done.stderr, done
     assert "TASKGRAPH_UCX_RECOVERY=1" not in done.stderr, done
 
@@ -267,14 +270,14 @@ BREAKS_WHILE_WAITING = """
 
 def test_without_the_option_a_send_that_fails_outside_an_epoch_costs_a_relaunch_and_not_the_job():
     # A survivor may find a dead peer's connection reset before mpirun has ended the launch.
-    done = TCP.run(program(before=BREAKS_WHILE_WAITING), launcher="taskgraph run", env={"TASKGRAPH_UCX_RECOVERY": "0"})
+    source, env = program(before=BREAKS_WHILE_WAITING), {"TASKGRAPH_UCX_RECOVERY": "0"}
+    done = replace(TCP, ranks=3).run(source, launcher="taskgraph run", env=env)
     assert (done.status, done.stdout) == (0, "sum 40\n") and "launching it again" in done.stderr, done
 
 
 def test_a_survivor_that_recovers_before_its_launcher_ends_it_is_relaunched_and_not_stopped(tmp_path):
-    two_ranks = replace(SHARED_MEMORY, options=("-n", "2"))
     slowly = "original = np.add\ndef add(*a, **k): time.sleep(0.08); return original(*a, **k)\nnp.add = add"
     env = {"TASKGRAPH_UCX_RECOVERY": "0", "TASKGRAPH_CHECKPOINT": str(tmp_path)}
     env["TASKGRAPH_FAULTS"] = "kill rank=1 epoch=2"
-    done = two_ranks.run(program(before=slowly), launcher="taskgraph run", env=env)
+    done = TWO_RANKS.run(program(before=slowly), launcher="taskgraph run", env=env)
     assert (done.status, done.stdout) == (0, "sum 40\n") and "asked to stop" not in done.stderr, done

@@ -45,7 +45,7 @@ def test_an_idempotent_command_starts_resumes_and_then_leaves_its_files_alone(tm
     source = f"\n    open('starts', 'a').close(), os.utime('starts'), open('input').read(), os.getenv('RATE'){LOGGED}"
     script, log = write(tmp_path, source), tmp_path / "log.txt"
     (tmp_path / "input").write_text("1")
-    options = {"checkpoint": "saved", "resume": "idempotent"}
+    options = {"checkpoint": "saved", "resume": "idempotent", "ranks": 1}  # the supervisor decides
     assert run(script, env=STOPS, **options).status == 75
     assert "goes on at step" in run(script, **options).stderr
     assert len(log.read_text().splitlines()) == 10
