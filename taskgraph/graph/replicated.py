@@ -26,6 +26,7 @@ from taskgraph.state.objects.kinds import is_data
 from taskgraph.state.registry.attributes import ATOMS, attributes_of
 from taskgraph.state.registry.gaps import Gap
 from taskgraph.state.saving.edits import Merge, Start
+from taskgraph.state.saving.other_python import naming_pythons
 from taskgraph.state.saving.pickling import NO_TASK
 from taskgraph.state.saving.snapshot import SavedState
 
@@ -221,7 +222,8 @@ class ReplicatedObject(ReplicatedState):
         """Restore the object from the snapshot of a task, unless that of another task has done so."""
         if not self._is_restored:
             self.saved = self.expected = None
-            with self._explained():
+            owner = f"the replicated object {self.id.name!r}"
+            with self._explained(), naming_pythons(owner, is_from_file=True, is_edited=self._is_edited):
                 self._restore(parts)
             self._replace(self._state.variables[self.id.name])
             self._is_restored = True

@@ -7,6 +7,7 @@ from pathlib import Path
 import samples
 
 PROGRAMS = "graph_closures", "graph_files", "run_closures", "messages", "script", "pooled_closures", "pooled_files"
+PROGRAMS += ("steps_of_python",)
 
 
 def check(python: str, program: str) -> None:

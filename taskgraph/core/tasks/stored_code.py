@@ -49,7 +49,10 @@ def load_code(python: str, digest: str, file: str, name: str, make: Callable[[An
     if python == PYTHON:
         return make(content)
     if (code := _compiled_again(digest, file, name)) is None:
-        raise ForeignCode.of(f"the function {name}, whose source in {file} is gone or has been edited,", python)
+        why = f"whose source in {file} is gone or has been edited"
+        if file.startswith("<"):
+            why = "whose source is in no file, as with eval or the constructor of a named tuple"
+        raise ForeignCode.of(f"the function {name}, {why},", python)
     return code
 
 

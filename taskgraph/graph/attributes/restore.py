@@ -12,6 +12,7 @@ from weakref import WeakSet
 
 from taskgraph._native.state.checks import Tables
 from taskgraph.core.system.origin import is_standard
+from taskgraph.core.tasks.stored_code import SAVED_WITH, ForeignCode, is_from_other_python
 from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.graph.attributes.counters import Counters
@@ -105,6 +106,9 @@ def check_complete(objects: TaskObjects, preamble: Preamble, *, accepts: bool) -
     saved = {*preamble.changed, *preamble.dropped}
     for root, digest in objects.sums(node for node in objects.digests if node.path not in saved).items():
         if digest != preamble.digests.get(root, digest):
+            if is_from_other_python():  # the digest may differ for that reason alone
+                what = f"task {objects.id}, whose {root} no snapshot has and init may now build differently,"
+                raise ForeignCode.of(what, SAVED_WITH["Python"])
             raise _refusal(
                 objects,
                 f"init has built {root} differently than before, and no snapshot has it, since it never changed",

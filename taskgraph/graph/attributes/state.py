@@ -32,6 +32,7 @@ from taskgraph.graph.attributes.tracking import TaskObjects, is_replaced
 from taskgraph.graph.generators import JobKey
 from taskgraph.graph.objects import ObjectState, comparable_digests, samples_among
 from taskgraph.state.objects.packed import Packed, Places
+from taskgraph.state.saving.other_python import naming_pythons
 
 
 class AttributeState(TaskAttributes):
@@ -207,11 +208,12 @@ class AttributeState(TaskAttributes):
             raise NeedsRebuild
         restore.check_complete(objects, preamble, accepts=from_file and self._process.accepts_changes)
         filling = Filling(objects, self._own_start, has_run=self.has_run, is_edited=is_edited)
-        with objects.working():
-            states, first_states = filling.fill(
-                preamble, start, ObjectState.packed(parts[2:]), self._firsts, has_this_start=start == self._start
-            )
-        filling.check_references()
+        with naming_pythons(f"task {objects.id}", is_from_file=from_file, is_edited=is_edited):
+            with objects.working():
+                states, first_states = filling.fill(
+                    preamble, start, ObjectState.packed(parts[2:]), self._firsts, has_this_start=start == self._start
+                )
+            filling.check_references()
         self.conflicts = filling.conflicts
         counters.restore(preamble.counters, objects.watch.objects)
         for name, stream in self._streams.items():

@@ -37,6 +37,7 @@ from taskgraph.state.objects import random_state
 from taskgraph.state.objects.packed import Packed
 from taskgraph.state.repeats.samples import sample_of
 from taskgraph.state.saving.edits import Merge, Start, is_after_upgrade
+from taskgraph.state.saving.other_python import naming_pythons
 from taskgraph.state.saving.snapshot import Growth
 from taskgraph.texts import shown
 
@@ -349,7 +350,9 @@ class TaskSteps(StepIterator):
                 return ""
             old, fresh = Start.decode(mark.start), _values_of(self._state)
             fresh = {path: one for path, one in fresh.items() if old.values is None or path in old.values}
-            report = self._resume(self._state, mark, old, edit)
+            owner = f"the loop over comm.steps in line {self._line}"
+            with naming_pythons(owner, is_from_file=True, is_edited=edit.is_edited):
+                report = self._resume(self._state, mark, old, edit)
         self._program.warn_of_times(stale(old.times, fresh, _values_of(self._state), is_repeated=has_repeated_time()))
         return report
 

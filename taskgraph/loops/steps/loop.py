@@ -47,6 +47,7 @@ from taskgraph.state.registry.gaps import Gap, note_gap
 from taskgraph.state.repeats.divergence import Circumstances
 from taskgraph.state.repeats.samples import is_timer, sample_of
 from taskgraph.state.saving.edits import Merge, Start, is_after_upgrade
+from taskgraph.state.saving.other_python import naming_pythons
 from taskgraph.texts import shown_change
 
 _AFRESH = "if the program has changed since the checkpoint was written, start it from scratch with resume='never'"
@@ -416,12 +417,17 @@ class Loop:
         return "keep" if session.job._config.resume == "keep" else "refuse"
 
     def _restore_values(self, mark: Mark) -> None:
-        session, edit = self._session, self._session.state.edit
-        start = Start.decode(mark.start)
-        began, fresh = start.values or {}, Start.decode(self._start).values or {}
+        edit, start = self._session.state.edit, Start.decode(mark.start)
         has_cause = edit is not None and (edit.is_edited or not all(map(is_credential_variable, edit.environment)))
         if edit is not None and has_cause and not (edit.is_forced or edit.is_extended):
             self._refuse_edits(start)
+        owner = f"the loop over tg.steps in line {self._line}"
+        with naming_pythons(owner, is_from_file=edit is not None, is_edited=edit is not None and edit.is_edited):
+            self._merge_values(mark, start)
+
+    def _merge_values(self, mark: Mark, start: Start) -> None:
+        session, edit = self._session, self._session.state.edit
+        began, fresh = start.values or {}, Start.decode(self._start).values or {}
         if edit is not None and edit.is_edited and (merge := Merge(self._state, start, takes_stamps=edit.is_forced)):
             drawn = None if edit.is_forced else self._drawn()
             changes = merge.restore(mark.state, may_rename=edit.is_forced, drawn=drawn)

@@ -12,6 +12,7 @@ from functools import partial
 from taskgraph.core.protocol.pacing import RECORD_WEIGHT
 from taskgraph.core.protocol.paths import listed, outermost
 from taskgraph.core.system.origin import own_work
+from taskgraph.core.tasks.stored_code import SAVED_WITH, is_from_other_python
 from taskgraph.ids import Epoch
 from taskgraph.loops.steps.engine import Engine
 from taskgraph.loops.steps.meetings import Meetings
@@ -94,6 +95,8 @@ class StepCheck:
                 why = "changed no numbers that taskgraph can read, apart from counters"
                 if is_sampled:
                     why = "changed no numbers in the samples that taskgraph takes of large arrays"
+                if not repeat.is_repeat and is_from_other_python():
+                    why = f"cannot be compared with its first run, which was under Python {SAVED_WITH['Python']}"
                 verification.lacks(f"{step} was repeated, but {why}")
             case Agreement.SAME | Agreement.ROUNDED:
                 how = "gave the same values" if worst == Agreement.SAME else f"differs only by rounding in {names}"

@@ -11,7 +11,7 @@ import gc
 import itertools
 import operator
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import Any
 
@@ -44,10 +44,12 @@ Each character describes a field of one machine word. ``O`` is a pointer to an o
 copied, because the sample's value works for any iterator of the type.
 """
 
+_WITH_OLD_STATE = "chain", "combinations", "combinations_with_replacement", "cycle", "islice", "product"
 _WORD = ctypes.sizeof(ctypes.c_void_p)
 _NUMBERS: dict[str, Any] = {"n": ctypes.c_ssize_t, "i": ctypes.c_int}
 _resize = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(("PyMem_Realloc", ctypes.pythonapi))
 _incref = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("Py_IncRef", ctypes.pythonapi))
+_type_modified = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyType_Modified", ctypes.pythonapi))
 _decref = ctypes.PYFUNCTYPE(None, ctypes.c_void_p)(("Py_DecRef", ctypes.pythonapi))
 
 
@@ -74,6 +76,38 @@ def iterator_of(name: str, numbers: tuple[Any, ...], *objects: Any) -> Any:
     """Return a new iterator with the fields that `reduce_iterator` has found."""
     _copying(name).require()
     return _rebuild(name, numbers, *objects)
+
+
+@cache
+def accept_old_pickles(name: str) -> None:
+    """Give a type the ``__setstate__`` that Python 3.14 has removed, if its state can be translated to its fields.
+
+    Pickle looks for that method on the iterator itself. The type refuses assignments, so its dictionary is changed.
+    """
+    if not HAVE_PICKLES and name in _WITH_OLD_STATE:
+        cls = getattr(itertools, name)
+        gc.get_referents(vars(cls))[0]["__setstate__"] = _set_old_state
+        _type_modified(cls)
+
+
+def _set_old_state(iterator: Any, state: Any) -> None:
+    """Do what ``__setstate__`` did before Python 3.14, to an iterator that has just been created."""
+    name = type(iterator).__name__
+    _copying(name).require()
+    _, (*numbers, _), first, *_ = _fields(name, iterator)
+    objects = [first]
+    if name == "islice":
+        numbers[-1] = state
+    elif name == "chain":
+        objects = [*state, None][:2]
+    elif name == "cycle":
+        saved, is_repeating = state  # if it is, `first` iterates over the rest of `saved`
+        numbers = [-operator.length_hint(first) % len(saved)] if is_repeating else numbers
+        objects = [None if is_repeating else first, saved]
+    else:
+        pools = first if name == "product" else [first] * len(state)
+        numbers[-1], objects = state, [first, tuple(pool[at] for pool, at in zip(pools, state, strict=True))]
+    _overwrite(name, iterator, [*numbers, [one is None for one in objects]], objects)
 
 
 @cache
@@ -123,7 +157,10 @@ def _fields(name: str, iterator: object) -> tuple[Any, ...]:
 
 def _rebuild(name: str, numbers: tuple[Any, ...], *objects: Any) -> Any:
     """Create a sample iterator of the type `name`, and overwrite its fields with a result of `_fields`."""
-    made = _LAYOUTS[name][1]()
+    return _overwrite(name, _LAYOUTS[name][1](), numbers, _unshared(name, list(objects)))
+
+
+def _overwrite(name: str, made: Any, numbers: Sequence[Any], objects: Sequence[Any]) -> Any:
     places = _places(name, made)
     *plain, missing = numbers
     fields = [one for one in places if one[0] in _NUMBERS] + [one for one in places if one[0] == "a"]
@@ -136,7 +173,7 @@ def _rebuild(name: str, numbers: tuple[Any, ...], *objects: Any) -> Any:
         else:
             _NUMBERS[kind].from_address(place).value = value
     pointers = [ctypes.c_void_p.from_address(place) for kind, place in places if kind == "O"]
-    for pointer, value, is_missing in zip(pointers, _unshared(name, list(objects)), missing, strict=True):
+    for pointer, value, is_missing in zip(pointers, objects, missing, strict=True):
         if not is_missing:
             _incref(ctypes.py_object(value))
         old, pointer.value = pointer.value, None if is_missing else id(value)

@@ -42,6 +42,7 @@ from taskgraph.state.objects.packed import Packed
 from taskgraph.state.registry.attributes import ATOMS
 from taskgraph.state.registry.layouts import shard_of
 from taskgraph.state.registry.words import words
+from taskgraph.state.saving.other_python import current_path, is_internal
 from taskgraph.state.saving.pickling import dumps, loads
 from taskgraph.state.saving.snapshot import LoopState, SavedState
 from taskgraph.texts import shown, shown_change
@@ -160,7 +161,8 @@ class Merge:
         self._new = state.entries()
         self._aliases, self._known = state.aliases(self._new), set(state.known())
         self._moved = {old: new for path, new in self._aliases.items() if (old := self._as_saved(path)) != new}
-        self._old = {self._now(path, is_slot=True): Began(*one) for path, one in (start.values or {}).items()}
+        values = (start.values or {}).items()
+        self._old = {self._now(current_path(path), is_slot=True): Began(*one) for path, one in values}
         self._changed = [
             path
             for path, one in self._new.items()
@@ -275,7 +277,7 @@ class Merge:
         try:
             saved = self._state.load(packed, self._find)
         except Exception as error:  # for example, the pickle names a class that the program has dropped
-            if self._is_upgrade or isinstance(error, ForeignCode):
+            if self._is_upgrade or isinstance(error, ForeignCode) or is_from_other_python():
                 raise
             raise Unkeepable("the program", f"changed, and cannot read its checkpoint: {error}") from None
         contents = {self._now(path): content for path, content in saved.contents}
@@ -385,8 +387,8 @@ class Merge:
             if path in now
         ]
         lines = [*map(self._change, taken), *kept]
-        lines += [f"{path} is new" for path in self._shown(added)]
-        lines += [f"{path} is dropped" for path in self._shown(self._gone)]
+        lines += [f"{path} is new" for path in self._shown(added) if not is_internal(path)]
+        lines += [f"{path} is dropped" for path in self._shown(self._gone) if not is_internal(path)]
         return some_of(lines, "\n  ", 3 * _NAMED)
 
     def _change(self, path: str) -> str:

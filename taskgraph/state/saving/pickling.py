@@ -38,8 +38,9 @@ from taskgraph.core.tasks.device_memory import DeviceMemory
 from taskgraph.core.tasks.framework import Stored
 from taskgraph.core.tasks.pickled_names import Unpickler, is_at_module_level, reduce_ours
 from taskgraph.core.tasks.pickled_names import find as find_ours
-from taskgraph.core.tasks.stored_code import reduce_code
+from taskgraph.core.tasks.stored_code import is_from_other_python, reduce_code
 from taskgraph.state.cpython.flow import assigned
+from taskgraph.state.cpython.itertools_fields import accept_old_pickles
 from taskgraph.state.cpython.sets import fill_set, layout_of
 from taskgraph.state.finding.entries import LeftOut
 from taskgraph.state.finding.walk import MANY, Unkeepable, container_advice
@@ -683,6 +684,12 @@ class StateUnpickler(Unpickler):
         for one, content in later:
             mark_as_scratch(one) if content is None else fill_whole(one, content)
         return value
+
+    def find_class(self, module: str, name: str) -> Any:
+        """Return a class or a function. An iterator of `itertools` is prepared for the pickle of an older Python."""
+        if module == "itertools" and is_from_other_python():
+            accept_old_pickles(name)
+        return super().find_class(module, name)
 
     def persistent_load(self, name: Any) -> object:
         """Return the object that `StatePickler.persistent_id` has described."""

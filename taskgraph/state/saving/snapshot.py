@@ -32,6 +32,7 @@ import numpy as np
 
 from taskgraph import thresholds
 from taskgraph.core.protocol.paths import differing
+from taskgraph.core.tasks.stored_code import is_from_other_python
 from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import TaskgraphError
 from taskgraph.garbage import without_collections
@@ -56,6 +57,7 @@ from taskgraph.state.registry.remedies import how_to_save
 from taskgraph.state.registry.words import words
 from taskgraph.state.saving import pickling
 from taskgraph.state.saving.first_rows import Part, Rows, Spliced, first_rows, in_parts, items_of
+from taskgraph.state.saving.other_python import comparable, current_path, is_annotation
 from taskgraph.state.saving.register import check_registrations
 from taskgraph.state.saving.remade import Remade, unsaveable
 from taskgraph.state.saving.table import with_table
@@ -70,8 +72,6 @@ A smaller one is always stored: it may come from `np.empty`, and so hold differe
 WATCHED = 1 << 20
 """A read-only array of more bytes than this is not checked for changes, unless the program makes arrays writable."""
 
-_ANNOTATIONS = ".__dict__['__annotat"
-"""The wrapper of a function has ``__annotations__`` before Python 3.14, and ``__annotate__`` since."""
 _ALIGNED = 4096
 """The largest alignment, in bytes, that a program is assumed to give its arrays (see `LoopState._realign_buffers`)."""
 
@@ -570,7 +570,8 @@ class LoopState:
         now = {name: one for name, one in self._variables().items() if name in saved.variables}
         prints = self._fingerprint(now, saved.prints)
         changed = differing(saved.prints, prints, only_common=only_common)
-        changed = [path for path in changed if not (self._is_in_scratch(path) or _ANNOTATIONS in path)]
+        changed = [path for path in changed if not (self._is_in_scratch(path) or is_annotation(path))]
+        changed = comparable(changed, now, self._leave_out)
         if changed and TRANSLATED:
             translated = [path for path, one, _ in reach(now, self._leave_out) if id(one) in map(id, TRANSLATED)]
             changed = [path for path in changed if path not in translated]
@@ -621,11 +622,18 @@ class LoopState:
 
     def load(self, state: Packed, find: Callable[[str], object] | None = None) -> SavedState:
         """Unpickle a state. `find` supplies the object for each saved path that the program does not have."""
-        absent = find and (lambda path: {} if _ANNOTATIONS in path else find(path))
-        unpickler = pickling.StateUnpickler(state, self.known() | self._borrowed(), self._task, find=absent)
+        known = self.known() | self._borrowed()
+
+        def absent(path: str) -> object:
+            if find is None or is_annotation(path):
+                return {}
+            return known[now] if (now := current_path(path)) in known else find(now)
+
+        unpickler = pickling.StateUnpickler(state, known, self._task, find=find and absent)
         parts = unpickler.load()
         fixed = SavedState._fields.index("hooks")
-        return SavedState._make((*parts[:fixed], parts[fixed:], unpickler.iterators))
+        saved = SavedState._make((*parts[:fixed], parts[fixed:], unpickler.iterators))
+        return _with_current_paths(saved) if is_from_other_python() else saved
 
     def apply(self, saved: SavedState) -> None:
         """Fill the objects in place, and assign the variables. Skip saved paths that the program does not have."""
@@ -662,6 +670,20 @@ class LoopState:
         value, kind = self._found[path]
         if not adapter_of(type(value)).is_constant:
             _fill(path, value, kind, content)
+
+
+def _with_current_paths(saved: SavedState) -> SavedState:
+    def moved(pairs: Iterable[tuple[str, Any]]) -> list[tuple[str, Any]]:
+        return [(current_path(path), one) for path, one in pairs]
+
+    return saved._replace(
+        contents=moved(saved.contents),
+        classes=moved(saved.classes),
+        variables=dict(moved(saved.variables.items())),
+        prints=dict(moved(saved.prints.items())),
+        outside=moved(saved.outside),
+        names=moved(saved.names),
+    )
 
 
 def bind(frame: types.FrameType, variables: Mapping[str, object], deleted: Sequence[str] = ()) -> None:
