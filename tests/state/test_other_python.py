@@ -14,7 +14,7 @@ from taskgraph.core.tasks.syntax import PYTHON
 from taskgraph.errors import UsageError
 from taskgraph.state.finding.walk import Unkeepable
 from taskgraph.state.saving import other_python
-from taskgraph.state.saving.other_python import comparable, current_path, is_internal, naming_pythons
+from taskgraph.state.saving.other_python import comparable, current_path, is_internal, naming_pythons, with_pythons
 from taskgraph.state.saving.pickling import loads
 
 
@@ -71,6 +71,13 @@ def test_the_default_factory_of_a_data_class_is_found_under_its_new_name(monkeyp
 
 def test_the_internals_of_python_are_not_reported_as_edits(upgraded):
     assert is_internal("global reprlib.get_ident") and not is_internal("global rate")
+
+
+def test_the_refusal_of_an_object_names_both_versions(monkeypatch):
+    monkeypatch.setitem(SAVED_WITH, "Python", PYTHON)
+    assert with_pythons("no") == "no"
+    monkeypatch.setitem(SAVED_WITH, "Python", "3.10")
+    assert f"This is Python {PYTHON}, and the job was saved with Python 3.10" in with_pythons("no")
 
 
 @pytest.mark.parametrize("error", [Unkeepable("x", "to blame"), UsageError("to blame"), pickle.UnpicklingError("no")])

@@ -32,12 +32,12 @@ from taskgraph.loops.run.variables import TaskVariables
 from taskgraph.state.comparing.clocks import Time, stale
 from taskgraph.state.comparing.excerpts import Excerpts
 from taskgraph.state.cpython import flow
-from taskgraph.state.finding.walk import SharedByTasks, Unkeepable
+from taskgraph.state.finding.walk import Refused, SharedByTasks, Unkeepable
 from taskgraph.state.objects import random_state
 from taskgraph.state.objects.packed import Packed
 from taskgraph.state.repeats.samples import sample_of
 from taskgraph.state.saving.edits import Merge, Start, is_after_upgrade
-from taskgraph.state.saving.other_python import naming_pythons
+from taskgraph.state.saving.other_python import naming_pythons, with_pythons
 from taskgraph.state.saving.snapshot import Growth
 from taskgraph.texts import shown
 
@@ -382,7 +382,8 @@ class TaskSteps(StepIterator):
             raise self._refusal(error) from None
 
     def _refusal(self, error: Unkeepable) -> UsageError:
-        return UsageError(f"the loop over comm.steps in line {self._line}: {error}")
+        text = with_pythons(str(error)) if isinstance(error, Refused) else error
+        return UsageError(f"the loop over comm.steps in line {self._line}: {text}")
 
 
 def _values_of(state: TaskVariables) -> dict[str, object]:

@@ -47,7 +47,7 @@ from taskgraph.state.registry.gaps import Gap, note_gap
 from taskgraph.state.repeats.divergence import Circumstances
 from taskgraph.state.repeats.samples import is_timer, sample_of
 from taskgraph.state.saving.edits import Merge, Start, is_after_upgrade
-from taskgraph.state.saving.other_python import naming_pythons
+from taskgraph.state.saving.other_python import naming_pythons, with_pythons
 from taskgraph.texts import shown_change
 
 _AFRESH = "if the program has changed since the checkpoint was written, start it from scratch with resume='never'"
@@ -561,6 +561,7 @@ class Loop:
                 text = "\n".join([*map(str, causes), _INSTEAD]) if causes else text
                 if self._keep is None:
                     text += f". {_KEEP}"
+                text = with_pythons(text)
             raise UsageError(f"the loop over tg.steps in line {self._line}: {text}") from None
 
     # ---- the step after a boundary ----

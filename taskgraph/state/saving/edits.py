@@ -42,7 +42,7 @@ from taskgraph.state.objects.packed import Packed
 from taskgraph.state.registry.attributes import ATOMS
 from taskgraph.state.registry.layouts import shard_of
 from taskgraph.state.registry.words import words
-from taskgraph.state.saving.other_python import current_path, is_internal
+from taskgraph.state.saving.other_python import current_path, is_internal, is_obsolete
 from taskgraph.state.saving.pickling import dumps, loads
 from taskgraph.state.saving.snapshot import LoopState, SavedState
 from taskgraph.texts import shown, shown_change
@@ -306,7 +306,7 @@ class Merge:
 
     def _refuse_renamed(self, saved: SavedState, contents: Mapping[str, Any]) -> None:
         """Raise `Unkeepable` if a value that the loop has changed is gone. The caller has seen that another is new."""
-        for path in self._shown(self._gone):
+        for path in self._shown([one for one in self._gone if not (is_from_other_python() and is_obsolete(one))]):
             value = self._saved_value(path, saved, contents)
             if isinstance(value, Missing):
                 is_changed = path in contents and not self._is_unchanged_object(path, saved, contents)

@@ -22,8 +22,9 @@ from taskgraph.state.objects.kinds import OBJECT
 from taskgraph.state.registry.attributes import attributes_of, is_found_by_name
 
 _OF_DATA_CLASS = re.compile(r"^_(dflt_\w+|HAS_DEFAULT_FACTORY)(?=, a variable around \S+\.__init__\b)")
+_OBSOLETE = re.compile(r"\.__annotat|\._(pending_removals|iterating)$")
 _INTERNAL = re.compile(
-    r"^global (dataclasses|reprlib)\.|^__dataclass_|, a variable around \S+\.__repr__\b|\.(__dict__\[')?__annotat"
+    r"^global (dataclasses|reprlib)\.|^__dataclass_|, a variable around \S+\.__repr__\b|__type_params__"
 )
 
 
@@ -32,14 +33,17 @@ def current_path(path: str) -> str:
     return _OF_DATA_CLASS.sub(r"__dataclass_\1__", path) if SAVED_WITH.get("Python") == "3.11" != PYTHON else path
 
 
-def is_annotation(path: str) -> bool:
-    """Return whether a path leads to a wrapper's ``__annotations__``, which Python 3.14 replaces by a function."""
-    return ".__dict__['__annotat" in path or (".__annotat" in path and is_from_other_python())
+def is_obsolete(path: str) -> bool:
+    """Return whether a path leads to a container without state that Python 3.14 no longer has.
+
+    These are the ``__annotations__`` of a wrapper, and the notes that a weak dictionary keeps during an iteration.
+    """
+    return ".__dict__['__annotat" in path or (is_from_other_python() and _OBSOLETE.search(path) is not None)
 
 
 def is_internal(path: str) -> bool:
     """Return whether a path may have come or gone with the version of Python, and so is not reported as an edit."""
-    return is_from_other_python() and _INTERNAL.search(path) is not None
+    return is_from_other_python() and (is_obsolete(path) or _INTERNAL.search(path) is not None)
 
 
 def is_same_by_name(value: Any) -> bool:
@@ -64,6 +68,17 @@ def comparable(paths: list[str], variables: Mapping[str, object], leave_out: tup
             parts = attributes_of(value).items() if kind is OBJECT else kind.parts(value)
             own.update([path, path + WITH_ITEMS] if any(is_found_by_name(one) for _, one in parts) else ())
     return [path for path in paths if path not in own and not path.startswith(tuple(outer))]
+
+
+def with_pythons(refusal: str) -> str:
+    """Add both versions to the refusal of an object. The older Python may save it, as it does an `itertools.tee`."""
+    if not is_from_other_python():
+        return refusal
+    old = SAVED_WITH["Python"]
+    return (
+        f"{refusal}\nThis is Python {PYTHON}, and the job was saved with Python {old}, which may be able to save this "
+        f"object. The saved work is kept: resume it with Python {old}"
+    )
 
 
 @contextmanager

@@ -57,7 +57,7 @@ from taskgraph.state.registry.remedies import how_to_save
 from taskgraph.state.registry.words import words
 from taskgraph.state.saving import pickling
 from taskgraph.state.saving.first_rows import Part, Rows, Spliced, first_rows, in_parts, items_of
-from taskgraph.state.saving.other_python import comparable, current_path, is_annotation
+from taskgraph.state.saving.other_python import comparable, current_path, is_obsolete
 from taskgraph.state.saving.register import check_registrations
 from taskgraph.state.saving.remade import Remade, unsaveable
 from taskgraph.state.saving.table import with_table
@@ -570,7 +570,7 @@ class LoopState:
         now = {name: one for name, one in self._variables().items() if name in saved.variables}
         prints = self._fingerprint(now, saved.prints)
         changed = differing(saved.prints, prints, only_common=only_common)
-        changed = [path for path in changed if not (self._is_in_scratch(path) or is_annotation(path))]
+        changed = [path for path in changed if not (self._is_in_scratch(path) or is_obsolete(path))]
         changed = comparable(changed, now, self._leave_out)
         if changed and TRANSLATED:
             translated = [path for path, one, _ in reach(now, self._leave_out) if id(one) in map(id, TRANSLATED)]
@@ -625,7 +625,7 @@ class LoopState:
         known = self.known() | self._borrowed()
 
         def absent(path: str) -> object:
-            if find is None or is_annotation(path):
+            if find is None or is_obsolete(path):
                 return {}
             return known[now] if (now := current_path(path)) in known else find(now)
 

@@ -29,6 +29,11 @@ class Record:
     items: list[int] = dataclasses.field(default_factory=list)
 
 
+@functools.singledispatch
+def doubled(value):
+    return 2 * value
+
+
 def main():
     import math
 
@@ -42,7 +47,7 @@ def main():
         if step == 1:
             tools["least"] = np.min
         records.append(Record())
-        records[-1].items += [*map(next, sources), *next(pairs), math.isqrt(step), int(tools["largest"]([step, 3]))]
+        records[-1].items += [*map(next, sources), *next(pairs), doubled(math.isqrt(step)), int(tools["largest"]([step, 3]))]
     return records
 
 
