@@ -173,7 +173,8 @@ def _digest_of(name: str, parts: Iterable[Part], *, has_drawn: bool) -> _Digests
             else:
                 by_key += checksum((path, digest))
     texts = _without_own_directory(texts)
-    return _Digests(*map(checksum, ([digests, texts], [exact, texts], sorted(keys), keys)), by_key)
+    whole, certain = checksum([digests, texts]), checksum([exact, texts])
+    return _Digests(whole, certain, checksum(sorted(keys)), checksum(keys), by_key)
 
 
 def _digest_of_numbering(table: dict[object, object]) -> int:
