@@ -170,6 +170,8 @@ def run(mpirun, directory, *some, hosts=1, ranks=4, program=TREE):
         "TASKGRAPH_PROOF": str(directory),
         "TASKGRAPH_RANKS_PER_HOST": str(ranks // hosts),
     }
+    if hosts > 1:  # its faults lie within the snapshot of a certain epoch
+        env["TASKGRAPH_PROTECT_EVERY"] = "1"
     done = mpirun.run(program, ranks=ranks, env=env, ulfm=True, timeout_s=120)
     return read(directory), done
 
