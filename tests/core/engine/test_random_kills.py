@@ -11,8 +11,9 @@ from tests.kills import plans, series, shrink
 from tests.kills.__main__ import IMPORTS, script
 from tests.kills.program import Flow, Program, source
 
-SEEDS = [6, 10, 23, 47, 58, 87, 94, 95, 104, 119, 149, 161, 170, 212, 246]
-"""Few seeds that cover everything twice between them. ``make kills-test`` runs hundreds."""
+SEEDS = [23, 58, 95, 104, 119, 170, 212, 94, 149, 6, 246, 161, 10, 87, 47]
+"""Few seeds that cover everything twice between them, since some paths depend on timing. The first seven usually cover
+it once, and the test ends there. ``make kills-test`` runs hundreds."""
 
 
 def assert_right(outcomes):
@@ -69,9 +70,11 @@ def test_programs_have_the_results_of_plain_numpy_on_each_placement():
 @needs_own_network
 @pytest.mark.timeout(1200)
 def test_tiny_jobs_on_all_paths_survive_with_the_result_of_plain_numpy():
-    outcomes = list(series.play_all([plans.with_kills(seed) for seed in SEEDS], at_a_time=1))
-    assert_right(outcomes)
-    assert not [name for name, count in series.coverage(outcomes).items() if not count]
+    missing, seeds = set(series.coverage([])), iter(SEEDS)
+    while missing and (seed := next(seeds, None)) is not None:
+        assert_right([outcome := series.play(plans.with_kills(seed))])
+        missing -= outcome.met.keys()
+    assert not missing
 
 
 @needs_own_network
