@@ -227,7 +227,7 @@ def driver(path, step="", at_exit="pass"):
 
 def test_what_was_left_unprotected_is_found_in_state_lines_and_files_and_named(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("TASKGRAPH_STRICT", "0")  # a survivor that has finished the epoch would notice the loss
+    env = {"TASKGRAPH_STRICT": "0"}  # a survivor that has finished the epoch would notice the loss
     step = "self.x[1, 2] = self.calls"
     at_exit = """if self.id == 0:
             print(f"{self.calls} calls in {time.time()} s")
@@ -235,7 +235,7 @@ def test_what_was_left_unprotected_is_found_in_state_lines_and_files_and_named(t
     (tmp_path / "calls.csv").write_text("of an earlier run")
     launch = driver(tmp_path / "spoilt.py", step, at_exit)
     options = ["--output", "calls.csv", "--ignore", r"in .* s", "--keep", tmp_path / "kept"]
-    done = chaos("--faults", "kill rank=0 epoch=4", *options, "--", *launch)
+    done = chaos("--faults", "kill rank=0 epoch=4", *options, "--", *launch, env=env)
     assert done.returncode == 1, done.stdout + done.stderr
     assert "task 0: x[1, 2] is 8.0 without failures, 4.0 with them (1 of 6 elements differ)" in done.stdout
     assert "printed lines differ:\n       - 8 calls\n       + 4 calls" in done.stdout
