@@ -14,6 +14,7 @@ from taskgraph.state.probes.beside import IfPossible, Unsaved
 from taskgraph.state.registry.adapter import (
     Generators,
     Holding,
+    NormalForm,
     OpenFile,
     Tracker,
     instances_of,
@@ -54,6 +55,7 @@ __all__ = [
     "Holding",
     "IfPossible",
     "Kind",
+    "NormalForm",
     "Numbers",
     "OpenFile",
     "Parts",

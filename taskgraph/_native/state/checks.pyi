@@ -5,6 +5,7 @@ from numpy.typing import NDArray
 
 from taskgraph._native.state.objects import Seen
 
+def underlying(array: NDArray[Any]) -> tuple[NDArray[Any], tuple[int, tuple[int, ...], tuple[int, ...]] | None]: ...
 def hash_memory(array: NDArray[Any]) -> int: ...
 
 @final

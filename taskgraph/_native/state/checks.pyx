@@ -6,6 +6,7 @@ A *check* is either a `Seen`, or a function that returns True while its object i
 cimport cython
 cimport numpy as cnp
 from cpython.buffer cimport PyBUF_READ
+from cpython.exc cimport PyErr_CheckSignals
 from cpython.memoryview cimport PyMemoryView_FromMemory
 from libc.stdint cimport uint64_t
 
@@ -13,7 +14,10 @@ from taskgraph._native.state.objects cimport mixed, of_atom
 from taskgraph._native.state.records cimport ARRAY, DICT, NUMBER, OBJECT, OTHER, TUPLE, Form, form_of
 from taskgraph._native.state.generators cimport current_turn
 
-from xxhash import xxh3_128_intdigest
+from math import gcd
+
+import numpy as np
+from xxhash import xxh3_128, xxh3_128_intdigest
 
 from taskgraph._native.state.objects import Seen, may_have_changed
 
@@ -21,18 +25,46 @@ cnp.import_array()
 
 cdef enum:
     REMEMBERED = 1 << 16    # the hash of this many bytes is computed once in a turn, however many tasks hold them
+    CHUNK = 1 << 20         # bytes that are hashed without a look for signals
+    VAST = 1 << 28          # a view of more bytes is read through its memory, if that is much smaller
     RECORD_BYTES = 1024     # of an array within a record
 
 cdef dict hashes = {}
 cdef uint64_t hashed_in = 0
 
 
+cpdef tuple underlying(array):
+    """Return the items in the memory of a *vast* view, such as sliding windows or a broadcast, and its place in them.
+
+    The place is the first item, the shape and the strides, counted in items. Any other array is returned with None.
+    """
+    if array.nbytes <= VAST or array.flags.forc:
+        return array, None
+    strides = [stride if length > 1 else 0 for length, stride in zip(array.shape, array.strides)]
+    unit = gcd(*strides) or array.itemsize
+    steps = tuple([stride // unit for stride in strides])
+    reaches = [(length - 1) * step for length, step in zip(array.shape, steps)]
+    count = sum(map(abs, reaches)) + 1
+    if 8 * count > array.size:
+        return array, None
+    lowest = np.asarray(array)[tuple([slice(-1, None) if step < 0 else slice(1) for step in steps])]
+    items = np.lib.stride_tricks.as_strided(lowest, (count,), (unit,))
+    return items, (-sum([reach for reach in reaches if reach < 0]), array.shape, steps)
+
+
 cpdef object hash_memory(cnp.ndarray array):
-    """Return the 128-bit XXH3 of all bytes of an array."""
+    """Return the 128-bit XXH3 of all bytes of an array, in their order in memory."""
     if not (cnp.PyArray_IS_C_CONTIGUOUS(array) or cnp.PyArray_IS_F_CONTIGUOUS(array)):
-        array = array.ravel("K")
-    cdef Py_ssize_t size = cnp.PyArray_NBYTES(array)
-    return xxh3_128_intdigest(PyMemoryView_FromMemory(<char*>cnp.PyArray_DATA(array), size, PyBUF_READ))
+        array = underlying(array)[0].ravel("K")
+    cdef Py_ssize_t size = cnp.PyArray_NBYTES(array), at
+    cdef char* data = <char*>cnp.PyArray_DATA(array)
+    if size <= CHUNK:
+        return xxh3_128_intdigest(PyMemoryView_FromMemory(data, size, PyBUF_READ))
+    found = xxh3_128()
+    for at in range(0, size, CHUNK):
+        found.update(PyMemoryView_FromMemory(data + at, min(size - at, CHUNK), PyBUF_READ))
+        PyErr_CheckSignals()
+    return found.intdigest()
 
 
 cdef object hash_once(cnp.ndarray array):

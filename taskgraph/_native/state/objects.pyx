@@ -40,8 +40,12 @@ cnp.import_array()
 
 cdef enum:
     DEPTH = 100             # of tuples within tuples
+    SHALLOW = 3             # from this depth on, a tuple that occurs again is not read again
     MANY = 8                # items of a container that are worth a look at all of them at once
     LONG = 4096             # longer bytes are stored apart from a pickle
+
+
+cdef dict deep_tuples = {}
 
 
 cdef uint64_t of_atom(object value, int depth) except? 0:
@@ -63,9 +67,21 @@ cdef uint64_t of_atom(object value, int depth) except? 0:
     if kind is bytes:
         return mixed(4, hash_bytes(PyBytes_AS_STRING(value), PyBytes_GET_SIZE(value))) if len(value) < LONG else 0
     if kind is tuple and depth < DEPTH:
-        inner = of_items(value, depth + 1)
+        inner = of_items(value, depth + 1) if depth < SHALLOW else of_deep(value, depth)
         return mixed(5, inner) if inner else 0
     return 6 if value is None else 7 if value is True else 8 if value is False else 0
+
+
+cdef uint64_t of_deep(tuple value, int depth) except? 0:
+    """Return `of_items` of a tuple. Levels that share their tuples would otherwise double the work with each level."""
+    key = <size_t><void*>value * DEPTH + depth
+    try:
+        if key not in deep_tuples:
+            deep_tuples[key] = of_items(value, depth + 1)
+        return deep_tuples[key]
+    finally:
+        if depth == SHALLOW:
+            deep_tuples.clear()
 
 
 cdef uint64_t of_items(object values, int depth) except? 0:

@@ -88,6 +88,8 @@ class JobFacts:
     version
         How the digests were computed, and by which Python. Those of another version may differ without any cause. Early
         releases have none.
+    contents
+        The `taskgraph.state.comparing.contents.VERSION` of the digests of objects among the `values`.
     position
         The job's position among the jobs of its name in its program, from 1. It is 0 only in `NO_FACTS`.
     values
@@ -127,6 +129,7 @@ class JobFacts:
     """
 
     version: str = ""
+    contents: int = 3
     position: int = 1
     values: Mapping[str, ReadValue] = field(default_factory=dict)
     outer: Mapping[str, str] = field(default_factory=dict)

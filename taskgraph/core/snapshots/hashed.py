@@ -11,8 +11,6 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-import numpy as np
-import xxhash
 from numpy.typing import NDArray
 
 from taskgraph.core.protocol.shared_pieces import Digest
@@ -30,7 +28,7 @@ class Hashed(NamedTuple):
 
 @contextmanager
 def reusing(hashed: Iterable[Hashed]) -> Iterator[None]:
-    """Let `hash_of` reuse the digests of these arrays. The caller must keep them alive and unchanged meanwhile."""
+    """Let `known_hash` find the digests of these arrays. The caller must keep them alive and unchanged meanwhile."""
     token = _known.set({(array.ctypes.data, array.nbytes): digest for array, digest in hashed})
     try:
         yield
@@ -38,9 +36,9 @@ def reusing(hashed: Iterable[Hashed]) -> Iterator[None]:
         _known.reset(token)
 
 
-def hash_of(data: NDArray[np.uint8]) -> int:
-    """Return the 64-bit XXH3 of contiguous bytes."""
+def known_hash(data: NDArray[Any]) -> int | None:
+    """Return the 64-bit XXH3 of an array's bytes in C order, or None if it has to be computed."""
     known = _known.get(None)
-    if known and (digest := known.get((data.ctypes.data, data.nbytes))):
+    if known and data.flags.c_contiguous and (digest := known.get((data.ctypes.data, data.nbytes))):
         return int.from_bytes(digest[8:], "big")
-    return xxhash.xxh3_64_intdigest(data.data)
+    return None

@@ -409,7 +409,10 @@ class JobNumber:
     # ---- the comparison ----
 
     def _with_facts(self, number: int, job: StoredJob) -> StoredJob:
-        if self._evidence is not None and job.facts.version != self._facts.version:
+        if self._evidence is not None and (job.facts.version, job.facts.contents) != (
+            self._facts.version,
+            self._facts.contents,
+        ):
             job = replace(job, manifest=replace(job.manifest, facts=self._evidence.translated(job.facts)))
         own, then, now = self._own.get(number), job.facts, self._facts
         job = compare_facts(replace(job, position=number), now, own.changed if own else ())

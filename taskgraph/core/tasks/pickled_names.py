@@ -62,7 +62,7 @@ TABLE: tuple[tuple[str, str, str], ...] = (
     ("GraphError", "errors.GraphError", "errors.GraphError"),
     # What makes objects of Python and NumPy again
     ("array", "state.objects.views.array_of", "loop.state.views._array"),
-    ("view", "state.objects.views._view", "loop.state.views._view"),
+    ("view", "state.objects.views.view_in", "loop.state.views._view"),
     ("memoryview", "state.objects.views._memoryview", "loop.state.views._memoryview"),
     ("array of a subclass", "state.saving.pickling._of_subclass", "loop.state.pickling._of_subclass"),
     ("fill cell", "state.saving.pickling._fill_cell", "loop.state.pickling._fill_cell"),

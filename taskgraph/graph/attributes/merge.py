@@ -15,6 +15,7 @@ from __future__ import annotations
 import os
 import tempfile
 from collections.abc import Mapping
+from itertools import repeat
 from pathlib import PurePath
 from types import BuiltinMethodType, MethodType
 from typing import Any
@@ -33,12 +34,15 @@ _SHORTEST_SETTING = 8
 """A shorter value of an environment variable, such as ``1``, may be part of any text by chance."""
 
 
-def is_same_value(one: Any, other: Any) -> bool:
+def is_same_value(one: Any, other: Any, met: set[tuple[int, int]] | None = None) -> bool:
     """Return whether two references mean the same: one object, or equal values, tuples, methods or views of it."""
     if one is other or type(one) is not type(other):
         return one is other
     if isinstance(one, tuple):
-        return len(one) == len(other) and all(map(is_same_value, one, other))
+        if (pair := (id(one), id(other))) in (met := met or set()):  # a difference would have ended the comparison
+            return True
+        met.add(pair)
+        return len(one) == len(other) and all(map(is_same_value, one, other, repeat(met)))
     if type(one) is np.ndarray:
         forms = [(view.shape, view.strides, view.dtype, offset_of(view)) for view in (one, other)]
         return base_of(one) is base_of(other) is not None and forms[0] == forms[1]

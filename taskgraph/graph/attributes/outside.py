@@ -24,7 +24,9 @@ from taskgraph.state.cpython.names import globals_assigned
 from taskgraph.state.finding.cached_results import entries
 from taskgraph.state.finding.entries import is_ours
 from taskgraph.state.finding.outside import Outside
+from taskgraph.state.finding.owners import Owners
 from taskgraph.state.objects.kinds import kind_of_type
+from taskgraph.state.registry.adapter import normal_form_of
 from taskgraph.state.registry.attributes import class_data
 from taskgraph.state.source.globals import Globals, Way
 from taskgraph.state.watching.roles import is_handle, is_transparent, is_value
@@ -47,6 +49,10 @@ class DriverWatch:
         The part of `paths` for objects such as the standard streams, which nothing can protect.
     memory
         The arrays and tensors among them.
+    owners
+        Where the arrays lie in memory, which the tasks' views of them depend on.
+    normalized
+        The paths of those that epochs have brought into their `NormalForm`.
     guard
         Returns True while nothing has changed.
     """
@@ -61,10 +67,13 @@ class DriverWatch:
         self._watch = self._walk(Tables(self.of_process))
         self.paths, self.objects = self._watch.paths | self.of_process, self._watch.objects | of_process
         self.memory = [node.value for node in self._watch.nodes.values() if node.has_memory]
+        self.owners = Owners.of(self._watch.take_arrays(), self.paths.get, lambda path, view: 0)
         self._generators = [node for node in self._watch.nodes.values() if node.kind and node.kind.is_generator]
         self._names: dict[str, object] = {}
         self._caches: list[Node] = []
         self._cached: dict[int, tuple[object, str]] = {}
+        self.normalized: tuple[str, ...] = ()
+        self._of_tasks: Mapping[int, object] = {}
         self.guard, self.cost = Guard(), 0
 
     def _walk(self, known: Tables) -> ObjectWatch:
@@ -99,8 +108,9 @@ class DriverWatch:
     def begin(self, of_tasks: Mapping[int, object]) -> None:
         """Accept all changes so far, such as those of `init`. The objects with the ids `of_tasks` are state."""
         self._watch = watch = self._walk(Tables(self.of_process, of_tasks))
+        watch.take_arrays()
         watch.arm(watch.nodes.values())
-        self.cost = watch.cost
+        self.cost, self._of_tasks = watch.cost, of_tasks
         self._caches = [node for node in watch.nodes.values() if type(node.value) is _CACHE]
         self._watch_names()
 
@@ -137,8 +147,18 @@ class DriverWatch:
         harmless = self._watch.changed()
         for node in filter(Node.matters, harmless):
             raise _rebound(node.path) if type(node.value) is CellType else _changed(node.root, now.get(node.root))
+        unusual = [node for node in harmless if node.normal]
         self._watch.arm(harmless)
         self._watch_names()
+        if normalized := [self.paths.get(id(node.value), "") for node in unusual if not node.normal]:
+            self.normalized += (*normalized,)
+            self.begin(self._of_tasks)  # they may have new arrays
+
+    def normalize(self, paths: Iterable[str]) -> None:
+        """Repeat what the epochs before a snapshot have done to some objects, since it affects the last bits."""
+        for value in map(self.objects.get, paths):
+            if form := normal_form_of(type(value)):
+                form.apply(value)
 
 
 def _shown(path: str) -> str:

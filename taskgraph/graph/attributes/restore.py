@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from numbers import Real
@@ -20,6 +21,7 @@ from taskgraph.graph.attributes.merge import Named, is_same_value, merged, named
 from taskgraph.graph.attributes.pickles import Unbuilt
 from taskgraph.graph.attributes.tracking import GONE, Content, TaskObjects
 from taskgraph.state.comparing.clocks import is_reading
+from taskgraph.state.finding.owners import Translation
 from taskgraph.state.objects import kinds
 from taskgraph.state.objects.packed import Packed
 from taskgraph.state.registry.adapter import adapter_of
@@ -48,6 +50,8 @@ class Preamble(NamedTuple):
         The `TaskObjects.first_settings` of the protected objects that epochs have changed.
     counters
         See `taskgraph.graph.attributes.counters`.
+    owners, normalized
+        The pickled `Owners`, and `DriverWatch.normalized`. Earlier releases have neither.
     """
 
     key: int
@@ -61,6 +65,8 @@ class Preamble(NamedTuple):
     lost: list[str]
     firsts: Mapping[str, Named]
     counters: Counters
+    owners: bytes = b""
+    normalized: tuple[str, ...] = ()
 
 
 def can_go_back(objects: TaskObjects, preamble: Preamble, in_start: Container[str]) -> bool:
@@ -81,7 +87,7 @@ def _only_goes_forward(node: Node) -> bool:
     return is_adapted and isinstance(node.value, Iterator)
 
 
-def check_complete(objects: TaskObjects, preamble: Preamble, *, accepts: bool) -> None:
+def check_complete(objects: TaskObjects, preamble: Preamble, *, accepts: bool, has_same_owners: bool = True) -> None:
     """Raise `UsageError` if the snapshot and `init` together lack some of the state, unless the user `accepts` that."""
     given = [one for one in objects.watch.nodes.values() if preamble.unreadable and one.kind and one.kind.is_given]
     for path in preamble.unreadable:
@@ -103,18 +109,42 @@ def check_complete(objects: TaskObjects, preamble: Preamble, *, accepts: bool) -
             "If the task makes it again when it is missing, pass it to tg.scratch, and resume with "
             "resume='changed'. Otherwise use tg.register, and start from scratch with resume='never'",
         )
-    saved = {*preamble.changed, *preamble.dropped}
-    for root, digest in objects.sums(node for node in objects.digests if node.path not in saved).items():
-        if digest != preamble.digests.get(root, digest):
-            if is_from_other_python():  # the digest may differ for that reason alone
-                what = f"task {objects.id}, whose {root} no snapshot has and init may now build differently,"
-                raise ForeignCode.of(what, SAVED_WITH["Python"])
-            raise _refusal(
-                objects,
-                f"init has built {root} differently than before, and no snapshot has it, since it never changed",
-                "Build it from a seed and from constant files, or protect it. If the result does not depend on "
-                f"it, write tg.scratch({root}). To go on after that, or with the new data, pass resume='changed'",
-            )
+    if has_same_owners:  # otherwise `Filling` compares the digests
+        saved = {*preamble.changed, *preamble.dropped}
+        _compare(objects, objects.sums(node for node in objects.digests if node.path not in saved), preamble.digests)
+
+
+def _compare(objects: TaskObjects, own: Mapping[str, int], saved: Mapping[str, int]) -> None:
+    for root in (root for root, digest in own.items() if digest != saved.get(root, digest)):
+        if is_from_other_python():  # the digest may differ for that reason alone
+            what = f"task {objects.id}, whose {root} no snapshot has and init may now build differently,"
+            raise ForeignCode.of(what, SAVED_WITH["Python"])
+        raise _refusal(
+            objects,
+            f"init has built {root} differently than before, and no snapshot has it, since it never changed",
+            "Build it from a seed and from constant files, or protect it. If the result does not depend on "
+            f"it, write tg.scratch({root}). To go on after that, or with the new data, pass resume='changed'",
+        )
+
+
+def _compare_moved(
+    objects: TaskObjects, preamble: Preamble, moved: Translation, stored: set[str], small: Iterable[str]
+) -> None:
+    """Compare the digests if some arrays have other owners. That may also change which objects are `small`."""
+    own, saved, nodes = Counter[str](), Counter(preamble.digests), objects.watch.nodes
+    for node in (*objects.digests, *(nodes[path] for path in small if path in nodes)):
+        if node.path not in stored and node.path not in moved.own:
+            own[node.root] += objects.digests[node] if node in objects.digests else node.digest()
+    for name in moved.saved.keys() - stored:
+        if name in moved.assumed:
+            root = max((root for root in saved if _is_within(name, root)), key=len, default="")
+            own[root] += moved.digest(name, objects.digest_of_view)
+        else:
+            root, digest = moved.saved[name][1] or ("", 0)  # those of the driver have no note
+            saved[root] -= digest
+    for path in moved.differing(stored, objects.digest_of_view):
+        own[path.removesuffix(kinds.BASE)], saved[path.removesuffix(kinds.BASE)] = 0, 1
+    _compare(objects, own, saved)
 
 
 def _is_within(path: str, outer: str) -> bool:
@@ -134,6 +164,8 @@ class Filling:
         The start that this copy of the task has had.
     has_run, is_edited
         Whether this copy has run since `init`, and whether another version of the program has taken the snapshot.
+    moved, accepts
+        The arrays that this `init` has built in other memory, and whether their contents may differ too.
 
     Attributes
     ----------
@@ -141,15 +173,29 @@ class Filling:
         The edited attributes and items that `fill` has replaced, since epochs had changed them.
     """
 
-    def __init__(self, objects: TaskObjects, own_start: bytes, *, has_run: bool, is_edited: bool) -> None:
+    def __init__(
+        self,
+        objects: TaskObjects,
+        own_start: bytes,
+        *,
+        has_run: bool,
+        is_edited: bool,
+        moved: Translation | None = None,
+        accepts: bool = False,
+    ) -> None:
+        self._moved, self._accepts = moved, accepts
         self._objects, self._own_start, self._has_run, self._is_edited = objects, own_start, has_run, is_edited
         self.conflicts: list[str] = []
         self._absent = WeakSet[Unbuilt]()
 
-    def _unpickler(self, state: Packed | tuple[bytes, Any], find: Callable[[str], object]) -> StateUnpickler:
+    def _unpickler(
+        self, state: Packed | tuple[bytes, Any], find: Callable[[str], object], moved: Translation | None = None
+    ) -> StateUnpickler:
         objects = self._objects
         known: Any = Tables(objects.borrowed(), objects.watch.objects, objects.driver.objects)
-        return StateUnpickler(state, known, objects.task, find=find)
+        unpickler = StateUnpickler(state, known, objects.task, find=find)
+        unpickler.translation = moved
+        return unpickler
 
     def fill(
         self, preamble: Preamble, start: bytes, changes: Any, firsts: Mapping[str, Named], *, has_this_start: bool
@@ -160,6 +206,8 @@ class Filling:
         `has_this_start` says that the unchanged objects have the contents of the saved `start` already.
         """
         objects, nodes, changed = self._objects, self._objects.watch.nodes, set(preamble.changed)
+        moved = self._moved
+        changed -= moved.saved.keys() if moved else set()
         for path in changed & nodes.keys():
             objects.mark(nodes[path])
         stand_ins: dict[str, Unbuilt] = {}
@@ -169,16 +217,25 @@ class Filling:
             return one
 
         try:
-            contents, states = (unpickler := self._unpickler(changes, find)).load()
+            contents, states = (unpickler := self._unpickler(changes, find, moved)).load()
         except (TaskgraphError, MemoryError):
             raise
         except Exception as error:  # a class may raise anything
             remedy = "Use the same versions of the libraries. If they are the same, use tg.register for that object"
             raise _refusal(objects, f"an object of the saved state cannot be unpickled: {error!r}", remedy) from error
-        objects.forced += {nodes[path] for path in contents.keys() - changed if path in nodes} - set(objects.forced)
-        saved_start, first_states = self._unpickler((start, ()), find).load()
-        own_start = saved_start if start == self._own_start else self._unpickler((self._own_start, ()), find).load()[0]
+        saved_start, first_states = self._unpickler((start, ()), find, moved).load()
+        is_own_start = start == self._own_start and not moved
+        own_start = saved_start if is_own_start else self._unpickler((self._own_start, ()), find).load()[0]
         takes_start = not (has_this_start or self._is_edited)
+        if moved:
+            if not self._accepts:
+                stored = {*preamble.changed, *preamble.dropped, *contents, *saved_start}
+                _compare_moved(objects, preamble, moved, stored, own_start)
+            saved = {path: saved_start.pop(path)[0] for path in moved.saved.keys() & saved_start.keys() if takes_start}
+            saved |= {path: contents.pop(path)[0] for path in moved.saved.keys() & contents.keys()}
+            contents |= {path: (one, None, []) for path, one in moved.contents(saved).items()}
+            changed |= contents.keys() & moved.saved.keys()
+        objects.forced += {nodes[path] for path in contents.keys() - changed if path in nodes} - set(objects.forced)
         for path, content in (own_start if self._is_edited else own_start | saved_start).items():
             node = nodes.get(path)
             if node and path not in changed and (node.is_changed or (takes_start and objects.is_own(node))):
@@ -201,6 +258,8 @@ class Filling:
             self._fill_node(node, content, saved_start.get(node.path), own_start.get(node.path))
         for iterator, index in unpickler.iterators:
             iterator.__setstate__(index)
+        for node in filter(objects.is_own, filled) if moved else ():  # later snapshots have this process's start
+            objects.mark(node)
         watch_again(objects, filled)
         return states, first_states
 

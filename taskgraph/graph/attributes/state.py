@@ -20,7 +20,7 @@ import pickle
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
-from taskgraph._native.state.checks import Guard, SameArray
+from taskgraph._native.state.checks import Guard, SameArray, Tables
 from taskgraph._native.state.generators import Stream, next_turn
 from taskgraph.core.snapshots.samples import Sample
 from taskgraph.core.tasks.framework import ObjectParts, Stored, TaskAttributes
@@ -31,7 +31,9 @@ from taskgraph.graph.attributes.restore import Filling, Preamble
 from taskgraph.graph.attributes.tracking import TaskObjects, is_replaced
 from taskgraph.graph.generators import JobKey
 from taskgraph.graph.objects import ObjectState, comparable_digests, samples_among
+from taskgraph.state.finding.owners import Owners, Translation
 from taskgraph.state.objects.packed import Packed, Places
+from taskgraph.state.registry.adapter import normal_form_of
 from taskgraph.state.saving.other_python import naming_pythons
 
 
@@ -57,12 +59,16 @@ class AttributeState(TaskAttributes):
         self._has_drawn, self._key = not stream.is_still(), generators.key
         with objects.working():
             start, states = objects.take_start(), generators.save(stream) if self._has_drawn else None
+            self._owners = objects.take_owners()
             self._start = self._own_start = objects.dump((start, states), None)[0].pickled
         self._in_start, stream.has_moved = set(start), False
         self._firsts = objects.first_settings() if self._process.is_readable else {}
         self._calls, self._has_run = stream.calls, False
         self._kept = {name: SameArray(view.base, False) for name, view in objects.views.items()}  # type: ignore[arg-type]
+        self._normalized = objects.driver.normalized
         self.guard = Guard([*self._kept.values(), objects.watch.guard, objects.driver.guard, stream.is_still])
+        if any(map(normal_form_of, set(map(type, objects.driver.objects.values())))):
+            self.guard = Guard([self.guard, lambda: self._normalized is objects.driver.normalized])
 
     def built(self) -> None:
         """Note that the call which has built the task has returned."""
@@ -118,9 +124,10 @@ class AttributeState(TaskAttributes):
     def save(self) -> ObjectParts:
         """Return the preamble, the start and the changes."""
         self.look()
-        if self._parts is not None and self.is_constant:
-            return self._parts
         objects, generators = self.objects, self._process.generators
+        if self._parts is not None and self.is_constant and self._normalized is objects.driver.normalized:
+            return self._parts
+        self._normalized = objects.driver.normalized
         with objects.working():
             nodes = [node for node in {*objects.forced, *objects.changed.values()} if not is_replaced(node)]
             nodes.sort(key=lambda node: node.path)  # a stable order keeps the blocks of the pickle unchanged
@@ -133,6 +140,7 @@ class AttributeState(TaskAttributes):
                 *self._key, self._has_drawn, self._process.edit, list(objects.changed),
                 objects.dropped, objects.totals, [node.path for node in objects.unreadable],
                 self._name_lost(lost, contents), firsts, counters.read(self._counting, objects.watch.paths),
+                self._owners.pickled, self._normalized,
             )  # fmt: skip
             parts = self._to_parts(pickle.dumps(tuple(preamble)), state)
         self._parts = parts if self.is_constant else None
@@ -204,10 +212,16 @@ class AttributeState(TaskAttributes):
         objects, preamble, start = self.objects, Preamble(*load_stored(parts[0])), bytes(parts[1])
         is_edited = from_file and (not self._process.is_stored or self._process.edit not in (0, preamble.edit))
         self._adopt_key(preamble, is_edited=is_edited)
-        if self.has_run and (is_edited or not restore.can_go_back(objects, preamble, self._in_start)):
+        known = Tables(objects.watch.objects, objects.driver.objects)
+        moved = Translation(Owners(preamble.owners or self._owners.pickled), self._owners, known.get)
+        if self.has_run and (is_edited or moved or not restore.can_go_back(objects, preamble, self._in_start)):
             raise NeedsRebuild
-        restore.check_complete(objects, preamble, accepts=from_file and self._process.accepts_changes)
-        filling = Filling(objects, self._own_start, has_run=self.has_run, is_edited=is_edited)
+        accepts = from_file and self._process.accepts_changes
+        restore.check_complete(objects, preamble, accepts=accepts, has_same_owners=not moved)
+        objects.driver.normalize(preamble.normalized)
+        filling = Filling(
+            objects, self._own_start, has_run=self.has_run, is_edited=is_edited, moved=moved, accepts=accepts
+        )
         with naming_pythons(f"task {objects.id}", is_from_file=from_file, is_edited=is_edited):
             with objects.working():
                 states, first_states = filling.fill(
@@ -221,7 +235,7 @@ class AttributeState(TaskAttributes):
                 stream, states.get(name, first_states if stream is self.stream else None), name
             )
             stream.has_moved = name in states or (is_edited and stream.has_moved)
-        self._start, self._parts = self._start if is_edited else start, None
+        self._start, self._parts = self._start if is_edited or moved else start, None
         objects.watch.update_guard()
         self._note_run()
         next_turn()

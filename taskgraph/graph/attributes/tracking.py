@@ -10,6 +10,7 @@ from types import CellType
 from typing import Any
 
 import numpy as np
+import xxhash
 from numpy.typing import NDArray
 
 from taskgraph._native.state.checks import Tables
@@ -23,9 +24,12 @@ from taskgraph.graph.attributes.merge import Named, is_of_process, named_in, wit
 from taskgraph.graph.attributes.process import ProcessState
 from taskgraph.graph.replicated import replicated_of
 from taskgraph.graph.wording import OF_GRAPHS
+from taskgraph.state.finding.digest import checksum
+from taskgraph.state.finding.owners import Owners
 from taskgraph.state.finding.walk import Unkeepable
 from taskgraph.state.objects import files, kinds
 from taskgraph.state.objects.packed import Packed
+from taskgraph.state.objects.views import in_rows
 from taskgraph.state.registry.adapter import SCRATCH_OBJECTS, adapter_of
 from taskgraph.state.registry.attributes import attributes_of
 from taskgraph.state.registry.words import WORDS
@@ -154,6 +158,30 @@ class TaskObjects:
                 self.digests[node] = node.digest()
         self.totals = self.sums(self.digests)
         return start
+
+    def take_owners(self) -> Owners:
+        """Describe where the arrays lie in memory, after `take_start`. The note is an owner's part of the `totals`."""
+        nodes = self.watch.nodes
+
+        def digest(path: str, array: NDArray[Any]) -> int:
+            return self.digest_of_view(path, array) if self.digests.get(nodes[path]) else 0
+
+        def note(path: str) -> tuple[str, int]:
+            return nodes[path].root, self.digests.get(nodes[path], 0)
+
+        paths = {id(node.value): path for path, node in nodes.items() if node.has_memory and node.checks}
+        return Owners.of(self.watch.take_arrays(), paths.get, digest, note, self.driver.owners)
+
+    def digest_of_view(self, owner: str, array: NDArray[Any]) -> int:
+        """Return the `Node.digest` that a view of the node `owner` would have if it owned its memory, in C order."""
+        node, found = self.watch.nodes.get(owner), xxhash.xxh3_128()
+        if node is None or node.is_private or array.dtype.char in "gG":
+            return 0
+        if node.checks and array.flags.c_contiguous and array.nbytes == node.size:
+            return checksum((array.shape, array.dtype.str, node.checks[0].digest))  # type: ignore[union-attr]
+        for piece in in_rows(array, 4 << 20):
+            found.update(piece.data)
+        return checksum((array.shape, array.dtype.str, found.intdigest()))
 
     def _note_texts(self, node: Node) -> None:
         if _is_named(node):

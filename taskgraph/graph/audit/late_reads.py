@@ -21,7 +21,7 @@ from taskgraph.core.system.origin import is_of_program
 from taskgraph.core.tasks.on_commit import describe
 from taskgraph.graph.audit.attribute_watch import AttributeWatch, attributes_of_task
 from taskgraph.ids import Epoch
-from taskgraph.state.comparing.contents import Cache, ContentReader
+from taskgraph.state.comparing.contents import VERSION, Cache, ContentReader
 from taskgraph.state.cpython.attribute_use import AttributeUse, use_of, uses_of_variable
 from taskgraph.state.registry.attributes import attributes_of, named
 from taskgraph.state.source.recipes import OF_FORM
@@ -119,7 +119,9 @@ class LateReads:
                 return None
         if value is self._task:
             return None
-        reader = ContentReader(complete=False, summary=self._without_task, summarized=(), cache=Cache())
+        reader = ContentReader(
+            complete=False, summary=self._without_task, summarized=(), cache=Cache(), version=VERSION
+        )
         return hash(tuple(digest for _, _, digest in reader.by_path(value)))
 
     def _without_task(self, value: object) -> int | None:

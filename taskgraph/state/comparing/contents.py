@@ -24,6 +24,7 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
+from taskgraph._native.state.checks import underlying
 from taskgraph._native.state.objects import checksum_of_atoms, checksum_of_items
 from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.system.origin import is_of_library, is_of_program, is_standard
@@ -47,7 +48,8 @@ from taskgraph.state.objects.kinds import (
     size_of_data,
 )
 from taskgraph.state.objects.mapped import is_on_disk, mapped_file
-from taskgraph.state.registry.adapter import Adapter, adapter_of
+from taskgraph.state.objects.views import in_rows
+from taskgraph.state.registry.adapter import Adapter, adapter_of, normal_form_of
 from taskgraph.state.registry.attributes import (
     ATOMS,
     array_attributes,
@@ -123,13 +125,15 @@ class Cache:
             del self._walks[next(iter(self._walks))]
 
 
-VERSION = 4
+VERSION = 5
 """The version of the rules for digests. The earlier versions differ as follows.
 
 - Version 1 cannot distinguish ``1`` from ``[1]``, or a square matrix from its transpose.
 - Up to version 2, `COMPARED_BY` is ignored, and the digest of a mapped file depends on the batch job's temporary
   directory if the file is in that directory.
 - Up to version 3, long paths are not shortened.
+- Up to version 4, the memory order of an array counts, a vast view is read element by element (`underlying`), and
+  objects are not brought into their `NormalForm`.
 """
 COMPARED_BY: dict[type, Callable[[Any], object]] = {}
 """For some classes of libraries, a function whose result is digested in place of an instance (see `compare_by`)."""
@@ -179,7 +183,7 @@ class ContentReader:
         not be listed.
     version
         The `VERSION` of the stored digests that the result will be compared with. Readers that share a cache must use
-        the same version.
+        the same version. The default is that of the trainer's checkpoints, which name none.
     marks_internals
         Whether the internals of libraries' objects get separate digests, under paths that end in `INTERNAL`. If
         `complete` is False, `_Counters` get such separate digests in any case.
@@ -196,7 +200,7 @@ class ContentReader:
         summary: Callable[[Any], int | None],
         summarized: Sequence[Collection[int]],
         cache: Cache,
-        version: int = VERSION,
+        version: int = 4,
         marks_internals: bool = False,
         skips_noise: bool = False,
     ) -> None:
@@ -351,6 +355,8 @@ class ContentReader:
         cls, adapter = type(value), adapter_of(type(value))
         if COMPARED_BY and self._version > 2 and (base := next(filter(COMPARED_BY.get, cls.__mro__), None)):
             return checksum(cls.__name__), (), [COMPARED_BY[base](value)]
+        if self._version > 4 and (form := normal_form_of(cls)):
+            value = self._cache.once(value, "normal", form.of)
         if adapter.is_given:
             kind = kind_of(value)
             if kind is None and adapter.named_state:
@@ -425,6 +431,8 @@ class ContentReader:
     def _read_data(self, value: Any) -> tuple[int, list[object]]:
         if isinstance(value, np.ndarray):
             plain = np.asarray(value)
+            if self._version > 4 and plain.dtype.hasobject and (vast := underlying(plain))[1]:
+                return checksum(vast[1]), [vast[0]]
             if plain.dtype.names:  # the padding between fields has no value
                 return checksum(plain.dtype.names), [plain[name] for name in plain.dtype.names]
             return self._read_items(plain.reshape(-1)) if plain.dtype.hasobject else (self._of_numbers(plain), [])
@@ -442,21 +450,30 @@ class ContentReader:
         if (file := mapped_file(numbers)) is not None:
             file = (without_scratch(file[0]), file[1]) if self._version > 2 else file
             return checksum((file, numbers.shape, numbers.strides, numbers.dtype.str))
-        digest = xxhash.xxh3_64(f"{numbers.shape}{numbers.dtype.str}".encode())
+        numbers, place = underlying(numbers) if self._version > 4 else (numbers, None)
+        digest = xxhash.xxh3_64(f"{place or numbers.shape}{numbers.dtype.str}".encode())
         if not self._is_complete and numbers.nbytes > MAX_BYTES:
             numbers = some_of(numbers, SAMPLE)
         if numbers.dtype.char in "gG":  # a long double has padding bytes of any value
             rounded = numbers.astype(complex)
             numbers = np.stack([rounded, (numbers - rounded).astype(complex)])
-        if numbers.flags.forc or numbers.nbytes <= _CHUNK_BYTES:
+        if self._version > 4 or numbers.flags.forc or numbers.nbytes <= _CHUNK_BYTES:
             chunks = [numbers]
         else:  # a copy of the whole might not fit into memory
             chunks = np.array_split(numbers, min(len(numbers), numbers.nbytes // _CHUNK_BYTES))
         for chunk in chunks:
-            if chunk.flags.fnc and self._version > 1:
+            is_by_columns = chunk.flags.fnc and self._version < 5
+            if is_by_columns and self._version > 1:
                 digest.update(b"by columns")
-            digest.update(chunk.ravel("A").view(np.uint8).data)
+            for piece in in_rows(chunk.T if is_by_columns else chunk, 16 * _CHUNK_BYTES):
+                digest.update(piece.data)
         return digest.intdigest()
+
+
+def digest_in_normal_form(value: object) -> int:
+    """Return one complete digest of all that a value holds, which does not depend on a `NormalForm`."""
+    reader = ContentReader(complete=True, summary=lambda _: None, summarized=(), cache=Cache(), version=VERSION)
+    return checksum([(path, digest) for path, _, digest in reader.by_path(value)])
 
 
 def _read_plain_array(array: NDArray[Any]) -> _Digested | None:

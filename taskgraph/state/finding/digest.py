@@ -17,16 +17,17 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
+from taskgraph._native.state.checks import underlying
 from taskgraph._native.state.objects import checksum_of_atoms
 from taskgraph._native.state.records import RecordSums
-from taskgraph.core.snapshots.hashed import hash_of
+from taskgraph.core.snapshots.hashed import known_hash
 from taskgraph.old_paths import name_in_digests
 from taskgraph.state.finding.walk import BUILTINS, Rules, reach, reach_outside, walk
 from taskgraph.state.objects.draws import reduce_without_draws
 from taskgraph.state.objects.kinds import BASE, LOWEST_ADDRESS, MEMORY, OBJECT, OPAQUE, REDUCED, SCRATCH, label_of_item
 from taskgraph.state.objects.random_state import is_of_process
 from taskgraph.state.objects.records import form_of_class
-from taskgraph.state.objects.views import offset_of
+from taskgraph.state.objects.views import in_rows, offset_of
 from taskgraph.state.registry.adapter import SCRATCH_OBJECTS, adapter_of
 from taskgraph.state.registry.attributes import ATOMS, attributes_of, attributes_without_caches, lasting_attributes
 from taskgraph.state.registry.kind import Kind, Parts
@@ -37,7 +38,7 @@ Prints = Mapping[str, int]
 WITH_ITEMS = " (with its items)"
 """The path suffix for a long container that has a single checksum for itself and its records (`RecordPrints`)."""
 
-_LONG = 64 << 10
+_LONG, _PIECE = 64 << 10, 4 << 20
 _PLAIN = (int, str, bytes, type(None))
 
 
@@ -185,6 +186,8 @@ def _checksum_of_array(array: NDArray[Any], shared: bool) -> int:
     Unless `shared` is set, the objects in an object array are left out, because their printed addresses differ after a
     restart.
     """
+    if array.dtype.hasobject:
+        array = underlying(array)[0]
     if array.dtype.hasobject and array.dtype.names and array.size:
         return checksum([_checksum_of_array(np.asarray(array)[name], shared) for name in array.dtype.names])
     if shared or array.dtype != object:
@@ -228,12 +231,19 @@ def checksum_of_data(value: Any) -> int:
     return checksum(value) if digest is None else digest(value)
 
 
+def _hash_of(array: NDArray[Any]) -> int:
+    found = xxhash.xxh3_64()
+    for piece in in_rows(array, _PIECE):
+        found.update(piece.data)
+    return found.intdigest()
+
+
 def checksum(value: Any) -> int:
     """Return a checksum of an array's data, or of the `repr` of any other object."""
     if isinstance(value, np.ndarray) and not value.dtype.hasobject:
-        lead = repr((value.shape, value.dtype.str)).encode()
-        flat = np.ascontiguousarray(value).reshape(-1).view(np.uint8)
-        return xxhash.xxh3_64_intdigest(lead) ^ (hash_of(flat) if flat.size else 0)
+        items, place = underlying(np.asarray(value))
+        lead = repr((place or value.shape, value.dtype.str)).encode()
+        return xxhash.xxh3_64_intdigest(lead) ^ (items.nbytes and (known_hash(items) or _hash_of(items)))
     try:
         text = repr(value)
     except ValueError:  # Python refuses to print an integer of more than 4300 digits

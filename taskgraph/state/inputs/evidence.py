@@ -13,6 +13,7 @@ import tempfile
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import cache, cached_property
 from pathlib import Path
 
@@ -34,6 +35,7 @@ from taskgraph.core.system.origin import is_installed, is_of_installed_library, 
 from taskgraph.core.system.surroundings import versions
 from taskgraph.core.system.volatile import stamp_of_today
 from taskgraph.core.tasks.syntax import is_edited, plain_name
+from taskgraph.state.comparing import contents
 from taskgraph.state.inputs.read_code import RULES, describe_as_released, describe_code, translated
 from taskgraph.state.inputs.read_values import ValueReader
 from taskgraph.state.objects import random_state
@@ -105,6 +107,7 @@ class JobEvidence:
         seeds = {SEEDS: ReadValue(self._code.seeds, self._code.seeds, False)}
         return JobFacts(
             version=VERSION,
+            contents=contents.VERSION,
             command=command_of(sources),
             batch_job=batch_job,
             restarts=slurm.restarts(os.environ),
@@ -126,6 +129,15 @@ class JobEvidence:
 
     def translated(self, stored: JobFacts) -> JobFacts:
         """See `FactSource`."""
+        if stored.values and stored.contents < contents.VERSION and self._reader_of_code.objects:
+            then, now = self._read(complete=True, version=stored.contents), self._read(complete=True)
+            values = {path: _as_now(path, one, then, now) for path, one in stored.values.items()}
+            outer = {
+                path: now.outer[path]
+                for path, one in stored.outer.items()
+                if then.outer.get(path) == one and path in now.outer
+            }
+            stored = replace(stored, values=values, outer={**stored.outer, **outer})
         return translated(stored, self._reader_of_code)
 
     @cached_property
@@ -214,10 +226,17 @@ class JobEvidence:
         values = {name: value.exact for name, value in self._read(complete=False).values.items()}
         return {**values, **({} if self._has_own_streams else random_state.positions())}
 
-    def _read(self, *, complete: bool) -> ValueReader:
+    def _read(self, *, complete: bool, version: int = contents.VERSION) -> ValueReader:
+        has_loops = self._config.needs.saves_process
         return _add_code(
-            ValueReader(self._code.restored, complete=complete, has_loops=self._config.needs.saves_process), self._code
+            ValueReader(self._code.restored, complete=complete, has_loops=has_loops, version=version), self._code
         )
+
+
+def _as_now(path: str, stored: ReadValue, then: ValueReader, now: ValueReader) -> ReadValue:
+    """Replace each digest of a stored value by the current one, if the earlier rules still give it."""
+    old, new = then.values.get(path, stored), now.values.get(path, stored)
+    return ReadValue._make(this if one == that else one for one, that, this in zip(stored, old, new, strict=True))
 
 
 def mappings_read(code: UserCode, tasks: Iterable[Replica]) -> set[str]:

@@ -74,6 +74,8 @@ class ValueReader:
         Whether to read every element of large objects, and not a sample.
     finds_mappings, has_loops
         Whether to prepare `mappings_read`, and whether the code has loops over ``steps``.
+    version
+        See `ContentReader`.
 
     Attributes
     ----------
@@ -104,8 +106,15 @@ class ValueReader:
     """
 
     def __init__(
-        self, ignored: Iterable[object], *, complete: bool, finds_mappings: bool = False, has_loops: bool = False
+        self,
+        ignored: Iterable[object],
+        *,
+        complete: bool,
+        finds_mappings: bool = False,
+        has_loops: bool = False,
+        version: int = VERSION,
     ) -> None:
+        self._version = version
         self.values: dict[str, ReadValue] = {}
         self.objects: dict[str, object] = {}
         self.settings: set[int] = set()
@@ -350,13 +359,12 @@ class ValueReader:
     def _contents(self, path: str, value: object, cache: Cache, *, marks_internals: bool = False) -> tuple[str, str]:
         """Return a digest of an object, and one without what differs in each run."""
         self._path, tables = path, [ids for ids in (SCRATCH_OBJECTS, self._ignored) if ids]
-        version = 3 if self._is_complete else VERSION  # complete digests are stored, and must stay comparable
         reader = ContentReader(
             complete=self._is_complete,
             summary=self._summary,
             summarized=tables,
             cache=cache,
-            version=version,
+            version=self._version,
             marks_internals=marks_internals,
             skips_noise=cache is not self._cache,
         )

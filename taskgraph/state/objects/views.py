@@ -9,12 +9,14 @@ from __future__ import annotations
 import array as array_
 import ctypes
 import pickle
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
 from numpy.lib.stride_tricks import as_strided
 from numpy.typing import NDArray
 
+from taskgraph._native.state.checks import underlying
 from taskgraph._native.state.objects import data_address
 from taskgraph.state.registry.adapter import adapter_of
 from taskgraph.state.registry.kind import Reduced
@@ -103,7 +105,7 @@ def reduce_view(array: NDArray[Any], known: Any) -> Reduced | None:
     is_whole = base.flags.owndata or isinstance(base.base, _MEMORY) or memory_of(base) is not None or is_of_tensor
     if not (is_whole or id(base) in known):
         return None
-    return _view, (base, offset_of(array), array.shape, array.strides, array.dtype)
+    return view_in, (base, offset_of(array), array.shape, array.strides, array.dtype)
 
 
 def offset_of(array: NDArray[Any]) -> int:
@@ -125,7 +127,11 @@ def reduce_array(array: NDArray[Any]) -> Reduced:
     """
     if array.flags.c_contiguous:
         return array_of, (array.tobytes(), array.dtype, array.shape)
-    order = _order(array.strides)
+    items, place = underlying(array)
+    if place is not None:
+        (first, shape, steps), size = place, array.itemsize
+        return view_in, (items.copy(), first * size, shape, tuple(step * size for step in steps), array.dtype)
+    order = axes_in_memory(array.strides)
     return array_of, (array.transpose(order).tobytes(), array.dtype, array.shape, array.strides)
 
 
@@ -140,9 +146,21 @@ def _set_fields(array: NDArray[Any], fields: dict[str, NDArray[Any]]) -> None:
         array[name] = values
 
 
-def _order(strides: tuple[int, ...]) -> list[int]:
+def axes_in_memory(strides: tuple[int, ...]) -> list[int]:
     """Return the dimensions in their order in memory."""
     return sorted(range(len(strides)), key=lambda at: -abs(strides[at]))
+
+
+def in_rows(array: NDArray[Any], most: int) -> Iterator[NDArray[np.uint8]]:
+    """Yield the bytes of an array in C order, in pieces of about `most`. Signal handlers can run between them."""
+    if array.nbytes <= most or array.size == 1:
+        yield np.ascontiguousarray(array).reshape(-1).view(np.uint8)
+    elif rows := most * len(array) // array.nbytes:
+        for at in range(0, len(array), rows):
+            yield from in_rows(array[at : at + rows], most)
+    else:
+        for at in range(len(array)):
+            yield from in_rows(array[at, ...], most)
 
 
 def address_of(array: NDArray[Any]) -> int:
@@ -150,8 +168,9 @@ def address_of(array: NDArray[Any]) -> int:
     return data_address(array)
 
 
-def _view(base: NDArray[Any], offset: int, shape: Any, strides: Any, dtype: Any) -> NDArray[Any]:
-    memory = base.transpose(_order(base.strides))
+def view_in(base: NDArray[Any], offset: int, shape: Any, strides: Any, dtype: Any) -> NDArray[Any]:
+    """Return a view of the memory of `base`. The offset and the strides are in bytes."""
+    memory = base.transpose(axes_in_memory(base.strides))
     if (base.dtype.names or not dtype.hasobject) and memory.flags.c_contiguous:
         return np.ndarray(shape, dtype, memory, offset, strides)
     return as_strided(memory.reshape(-1)[offset // base.itemsize :], shape, strides)
@@ -163,6 +182,6 @@ def array_of(memory: bytes, dtype: Any, shape: tuple[int, ...], strides: tuple[i
         return np.frombuffer(memory, dtype).reshape(shape).copy()
     like = as_strided(np.empty(1, dtype), shape, strides)
     array: NDArray[Any] = np.empty_like(like, order="K")
-    inner = array.transpose(_order(strides))
+    inner = array.transpose(axes_in_memory(strides))
     inner[...] = np.frombuffer(memory, dtype).reshape(inner.shape)
     return array

@@ -109,6 +109,26 @@ class Adapter(NamedTuple):
     renew: Callable[[Any], Reduced] | None = None
 
 
+class NormalForm(NamedTuple):
+    """A form into which a library brings its objects when it merely uses them, such as sorted indices.
+
+    That leaves an object equal, and so is no change. But it may affect the last bits of what is computed from it.
+
+    Attributes
+    ----------
+    covers
+        Returns whether the instances of a class have this form.
+    of
+        Returns the object if it is in that form, or else a copy that is. It does not change the object.
+    apply
+        Brings an object into that form in place.
+    """
+
+    covers: Callable[[type], bool]
+    of: Callable[[Any], object]
+    apply: Callable[[Any], object]
+
+
 class Generators(Protocol):
     """A library's global random number generator."""
 
@@ -306,9 +326,15 @@ class Libraries:
     uses_devices: list[Callable[[], bool]] = field(default_factory=list)
     select_device: dict[str, Callable[[int], Any]] = field(default_factory=dict)
     makers: list[str] = field(default_factory=list)
+    normal_forms: list[NormalForm] = field(default_factory=list)
 
 
 libraries = Libraries()
+
+
+def normal_form_of(cls: type) -> NormalForm | None:
+    """Return the `NormalForm` of a class's instances, if they have one."""
+    return next((one for one in libraries.normal_forms if one.covers(cls)), None)
 
 
 # ---- classes ----

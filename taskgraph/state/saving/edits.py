@@ -34,7 +34,7 @@ from taskgraph.core.system.volatile import stamp_of_run
 from taskgraph.core.tasks.stored_code import SAVED_WITH, ForeignCode, is_from_other_python
 from taskgraph.data_classes import NamedTuple
 from taskgraph.state.comparing.clocks import Times, is_reading, times_among
-from taskgraph.state.finding.digest import Prints
+from taskgraph.state.finding.digest import Prints, checksum
 from taskgraph.state.finding.entries import Entry, Missing, Slot, entries_of
 from taskgraph.state.finding.walk import CELL, Unkeepable
 from taskgraph.state.objects.kinds import BASE, is_data
@@ -182,6 +182,10 @@ class Merge:
     def _is_accidental(self, entry: Entry) -> bool:
         """Return whether a value differs in every run, as a clock reading does. That is no edit."""
         value = entry.slot.value
+        if type(value) is np.ndarray and not value.dtype.hasobject:  # an entry also tells whether it is a view
+            first, content = self._old[entry.slot.path], checksum(value)
+            if first.form == entry.form and first.digest in (checksum([content, bases, []]) for bases in (0, 1)):
+                return True
         if isinstance(value, str | os.PathLike) and re.search(stamp_of_run(), str(value)) and not self._takes_stamps:
             return True
         return is_reading(value) or self._state.differs_between_processes(entry.slot.path)

@@ -34,6 +34,7 @@ from taskgraph.state.registry.adapter import (
     Cursor,
     Generators,
     Holding,
+    NormalForm,
     OpenFile,
     SharedMemory,
     ThreadGenerators,
@@ -220,6 +221,7 @@ def declare_package(
     shows_progress: bool | None = None,
     restores_in_place: bool = False,
     compiles: bool = False,
+    normal_form: NormalForm | None = None,
 ) -> None:
     """Declare special handling for a package or one of its modules.
 
@@ -236,7 +238,10 @@ def declare_package(
         The ``__setstate__`` of its compiled classes also restores an object that is in use.
     compiles
         The closures of its functions hold compiled code and caches, and no state of the program.
+    normal_form
+        The form into which it brings some of its objects when it uses them. They are compared in that form.
     """
+    libraries.normal_forms += [normal_form] if normal_form else []
     if compiles:
         libraries.compilers.add(name)
     if has_own_files:

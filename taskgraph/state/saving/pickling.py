@@ -43,6 +43,7 @@ from taskgraph.state.cpython.flow import assigned
 from taskgraph.state.cpython.itertools_fields import accept_old_pickles
 from taskgraph.state.cpython.sets import fill_set, layout_of
 from taskgraph.state.finding.entries import LeftOut
+from taskgraph.state.finding.owners import Owners, Translation
 from taskgraph.state.finding.walk import MANY, Unkeepable, container_advice
 from taskgraph.state.objects.constants import NAMES, reduce_constant
 from taskgraph.state.objects.devices import AllocationOf
@@ -110,7 +111,7 @@ _DEPTH = 10_000
 _CONTAINERS = (list, tuple, dict)
 _MOST_NESTED = 100
 _LIST_ITERATORS: tuple[type, ...] = (type(iter([])), type(reversed([])))
-_REPLACED = frozenset({set, frozenset, ArrayContent, Spliced, *_LIST_ITERATORS})
+_REPLACED = frozenset({set, frozenset, ArrayContent, Spliced, Owners, *_LIST_ITERATORS})
 
 
 @contextmanager
@@ -283,6 +284,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             return self._plain(value)
         if is_long:
             return self._records(value)
+        if type(value) is Owners:
+            return ("owners", value.pickled)
         if type(value) is Spliced:
             return ("spliced", *value.parts)
         if type(value) in _LIST_ITERATORS:
@@ -651,6 +654,8 @@ class StateUnpickler(Unpickler):
 
     Attributes
     ----------
+    owners, translation
+        Those of this process, if the pickle may begin with its own, and how the two are related.
     iterators
         Iterators over lists that are restored in place, each with its position. The caller sets the positions after it
         has filled the lists.
@@ -671,6 +676,8 @@ class StateUnpickler(Unpickler):
         super().__init__(self._stream)
         self._known, self._task, self._copies = known or {}, task, copies
         self._find = find
+        self.owners: Owners | None = None
+        self.translation: Translation | None = None
         self._made: dict[int, object] = {}
         self.iterators: list[tuple[Any, int]] = []
 
@@ -697,8 +704,16 @@ class StateUnpickler(Unpickler):
             case ("task",):
                 return self._task
             case ("find",):
-                return find_ours
+                translation = self.translation
+                return (
+                    (lambda name: translation.view if name == "view" else find_ours(name)) if translation else find_ours
+                )
+            case ("owners", pickled):
+                self.translation = self.owners and Translation(Owners(pickled), self.owners, self._known.get)
+                return ...
             case str(path) | ("at", path):
+                if self.translation and path in self.translation.known:
+                    return self.translation.known[path]
                 if path in self._known:
                     return self._known[path]
                 if self._find is None:

@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.data_classes import NamedTuple
-from taskgraph.state.comparing.contents import Cache, ContentReader
+from taskgraph.state.comparing.contents import VERSION, Cache, ContentReader
 from taskgraph.state.finding.entries import MOST_ITEMS, Entry, Shortcuts, Slot, assign, delete, entries_of
 from taskgraph.state.objects.internals import compiled_bytes
 from taskgraph.state.objects.kinds import AS_IT_IS, DICT, OBJECT, SCRATCH, can_be_pickled
@@ -209,7 +209,7 @@ class Remade:
 
         roots = (owner if one.module is None else one.module.get(one.variable) for one in plan.inputs)
         inputs = [data_at(root, one.labels)[-1] for root, one in zip(roots, plan.inputs, strict=True)]
-        reader = ContentReader(complete=False, summary=summary, summarized=(), cache=cache)
+        reader = ContentReader(complete=False, summary=summary, summarized=(), cache=cache, version=VERSION)
         return hash(tuple(digest for _, _, digest in reader.by_path(inputs)))
 
 

@@ -42,6 +42,7 @@ from taskgraph.state.finding.digest import WITH_ITEMS, Prints, RecordPrints, che
 from taskgraph.state.finding.entries import Entry, LeftOut, Slot, assign, delete
 from taskgraph.state.finding.listing import sizes_of
 from taskgraph.state.finding.outside import Outside
+from taskgraph.state.finding.owners import Owners, Translation
 from taskgraph.state.finding.walk import Refused, RefusedPart, Unkeepable, reach, walk
 from taskgraph.state.objects import random_state, settings
 from taskgraph.state.objects.generators import TRANSLATED
@@ -74,6 +75,9 @@ WATCHED = 1 << 20
 
 _ALIGNED = 4096
 """The largest alignment, in bytes, that a program is assumed to give its arrays (see `LoopState._realign_buffers`)."""
+
+_MOST_OFFSET = 1 << 44
+"""A checksum below this is the offset of a view, and no hash."""
 
 _ITERATOR_ADVICE = "Make a list of what it yields: items = iter(list(...))"
 
@@ -208,6 +212,16 @@ class LoopState:
             for path, (value, kind) in self._found.items()
             if not kind.is_given and _may_be_omitted(value) and (constant is None or id(value) in constant)
         }
+        held = (
+            (path, one)
+            for path, one in self.known().items()
+            if issubclass(type(one), np.ndarray) and not path.endswith(BASE)
+        )
+        self._owners = Owners.of(
+            held, self._all_paths().get, lambda path, one: checksum(one) if path in self._first else 0
+        )
+        self._moved: set[int] = set()  # the ids of the owners that differ from those of the last loaded state
+        self._unequal: list[str] = []
 
     # ---- for subclasses ----
 
@@ -359,7 +373,7 @@ class LoopState:
         hooks = self._hooks.changed()
         self._weak.clear()
         try:
-            parts = stored, types_, variables, deleted, results, prints, outside, names, kept_settings
+            parts = self._owners, stored, types_, variables, deleted, results, prints, outside, names, kept_settings
             state = self._dump((*parts, *hooks.values()), copies)
         except Exception as error:
             assigned = [(path + name, value) for path, (found, *_) in names for name, value in found.items()]
@@ -575,6 +589,8 @@ class LoopState:
         if changed and TRANSLATED:
             translated = [path for path, one, _ in reach(now, self._leave_out) if id(one) in map(id, TRANSLATED)]
             changed = [path for path in changed if path not in translated]
+        if self._moved:
+            changed = self._despite_other_owners(changed, now, saved.prints)
         if changed:
             moved = self._realign_buffers(now, saved.prints, prints)
             changed = [path for path in changed if path not in moved]
@@ -584,6 +600,15 @@ class LoopState:
                 f"different after the restart: {self._why_different(changed[0].removesuffix(WITH_ITEMS))}",
             )
         self._release_unreferenced_arrays()
+
+    def _despite_other_owners(self, changed: list[str], variables: Mapping[str, object], saved: Prints) -> list[str]:
+        """Return the paths that differ in more than their memory. The checksum of a view is only its offset."""
+        owners, candidates = self._moved, set(changed)
+        for path, value, _ in reach(variables, self._leave_out):
+            is_moved = path in candidates and isinstance(value, np.ndarray) and {id(value), id(base_of(value))} & owners
+            if is_moved and (0 <= saved.get(path, -1) < _MOST_OFFSET or saved.get(path) == checksum(value)):
+                candidates.remove(path)
+        return [*self._unequal, *(path for path in changed if path in candidates)]
 
     def _is_in_scratch(self, path: str) -> bool:
         """Return whether `path` leads to or through a scratch object.
@@ -620,8 +645,11 @@ class LoopState:
                 moved.update(paths)
         return moved
 
-    def load(self, state: Packed, find: Callable[[str], object] | None = None) -> SavedState:
-        """Unpickle a state. `find` supplies the object for each saved path that the program does not have."""
+    def load(self, state: Packed, find: Callable[[str], object] | None = None, *, is_own: bool = True) -> SavedState:
+        """Unpickle a state. `find` supplies the object for each saved path that the program does not have.
+
+        Unless the state `is_own`, it is that of another rank, whose arrays need not equal those of this one.
+        """
         known = self.known() | self._borrowed()
 
         def absent(path: str) -> object:
@@ -630,10 +658,29 @@ class LoopState:
             return known[now] if (now := current_path(path)) in known else find(now)
 
         unpickler = pickling.StateUnpickler(state, known, self._task, find=find and absent)
+        unpickler.owners = self._owners if is_own else None
         parts = unpickler.load()
+        parts = parts[parts[0] is ... :]  # earlier releases have no `Owners`
         fixed = SavedState._fields.index("hooks")
         saved = SavedState._make((*parts[:fixed], parts[fixed:], unpickler.iterators))
+        self._moved = set()
+        if unpickler.translation:
+            saved = self._translated(saved, unpickler.translation)
         return _with_current_paths(saved) if is_from_other_python() else saved
+
+    def _translated(self, saved: SavedState, translation: Translation) -> SavedState:
+        classes = {path: cls for path, (cls, _) in saved.outside}
+        contents = dict(saved.contents) | {path: content for path, (_, content) in saved.outside}
+        self._moved = set(map(id, translation.own.values()))
+        self._unequal = list(translation.differing(contents, lambda _, one: checksum(one)))
+        contents = translation.contents(contents)
+        outside = {
+            path: None for path in contents if path in classes or (path in translation.own and path not in self._found)
+        }
+        return saved._replace(
+            contents=[one for one in contents.items() if one[0] not in outside],
+            outside=[(path, (classes.get(path), contents[path])) for path in outside],
+        )
 
     def apply(self, saved: SavedState) -> None:
         """Fill the objects in place, and assign the variables. Skip saved paths that the program does not have."""

@@ -27,13 +27,14 @@ from taskgraph._native.state.checks import Guard, SameArray, Tables, hash_memory
 from taskgraph._native.state.objects import Seen, checksum_of_atoms
 from taskgraph.core.system.origin import ORIGINALS, is_of_library, is_of_program, is_standard
 from taskgraph.limits import DEEPEST_STATE
+from taskgraph.state.comparing.contents import digest_in_normal_form
 from taskgraph.state.finding.digest import checksum, checksum_of_content, checksum_of_data
 from taskgraph.state.finding.walk import keys_of, shortened, too_deep
 from taskgraph.state.objects import kinds
 from taskgraph.state.objects.packed import LARGE
 from taskgraph.state.objects.records import form_of_class
 from taskgraph.state.objects.views import base_of
-from taskgraph.state.registry.adapter import SCRATCH_OBJECTS, adapter_of
+from taskgraph.state.registry.adapter import SCRATCH_OBJECTS, adapter_of, normal_form_of
 from taskgraph.state.registry.attributes import attributes_of, builtin_type, is_dead_proxy, lasting_attributes
 from taskgraph.state.registry.kind import Kind, Parts
 from taskgraph.state.saving.pickling import NO_TASK, StatePickler
@@ -69,11 +70,13 @@ class Node:
         The bytes that its check reads.
     is_changed, is_unreadable
         Either ends the checks of the node.
+    normal
+        If the object was not in its `NormalForm` when it was armed, a digest that does not depend on that. Otherwise 0.
     """
 
     __slots__ = (
         "checks", "depth", "first", "holders", "in_library", "is_changed", "is_private", "is_unreadable", "kind",
-        "path", "records", "root", "size", "value", "watch",
+        "normal", "path", "records", "root", "size", "value", "watch",
     )  # fmt: skip
 
     def __init__(self, watch: ObjectWatch, path: str, value: Any, holder: Node | None, label: str) -> None:
@@ -88,7 +91,7 @@ class Node:
         self.checks: list[Seen | Callable[[], bool]] = []
         self.records: list[object] = []
         self.first: Any = None
-        self.size = 0
+        self.size = self.normal = 0
         try:
             self.kind = kind_for(value)
         except Exception:  # a library may raise anything
@@ -135,6 +138,8 @@ class Node:
         """Return whether a change of the object is more than a library's or a property's cache being filled."""
         kind = self.kind
         if id(self.value) in SCRATCH_OBJECTS or hasattr(self.value, "cache_info"):
+            return False
+        if any(one.normal and one.normal == digest_in_normal_form(one.value) for one in (self, *self.holders[:1])):
             return False
         if kind is not None and (kind.is_tensor or kind.is_generator or kind.is_given):
             return True
@@ -238,6 +243,8 @@ class ObjectWatch:
     ----------
     paths, objects
         The path of each node and record by its id, and the reverse.
+    arrays
+        The NumPy arrays and views that `add` has met, by path, until `take_arrays` is called.
     guard
         Returns True while no node has changed, apart from those that were already found.
     """
@@ -247,6 +254,7 @@ class ObjectWatch:
         self.nodes: dict[str, Node] = {}
         self.paths: dict[int, str] = {}
         self.objects: dict[str, object] = {}
+        self.arrays: dict[str, Any] = {}
         self.guard = Guard()
         self._by_id: dict[int, Node] = {}
         self._known = Tables()
@@ -264,6 +272,8 @@ class ObjectWatch:
             path, value, holder, label = todo.popleft()
             if is_value(value := ORIGINALS.get(value, value) if type(value) is types.FunctionType else value):
                 continue
+            if issubclass(type(value), np.ndarray) and not path.endswith(kinds.BASE):
+                self.arrays[path] = value
             if (node := self.node_of(value)) is not None:
                 node.holders += [holder] if holder and (node.kind in (None, kinds.TUPLE) or node.records) else []
             elif id(value) in known or (self._is_left_out(value) and not (kind and holder is None)):
@@ -280,6 +290,11 @@ class ObjectWatch:
                 passed[id(value), id(holder)] = value
                 todo += ((shortened(path) + inner, part, holder, label) for inner, part in _within(value))
         return added
+
+    def take_arrays(self) -> Iterable[tuple[str, Any]]:
+        """Return the `arrays`, and forget them, since a view keeps its base alive."""
+        arrays, self.arrays = self.arrays, {}
+        return arrays.items()
 
     def _new(self, path: str, value: object, holder: Node | None, label: str, kind: Kind | None) -> Node:
         while path in self.nodes:  # a cell and its content have the same label
@@ -392,6 +407,8 @@ def _parts_of(value: Any, kind: Kind) -> list[tuple[str, object]]:
 
 def _arm(node: Node, paths: Tables, digest: int | None) -> None:
     value, kind, cls = node.value, node.kind, type(node.value)
+    if form := normal_form_of(cls):
+        node.normal = 0 if (normal := form.of(value)) is value else digest_in_normal_form(normal)
     if node.records:
         node.size = 128 * len(node.records)
     elif (

@@ -273,7 +273,7 @@ class OldState:
 def load(state: Variables, mark: Mark, find: Any) -> SavedState:
     """Unpickle the state of a mark. Raises Unkeepable."""
     try:
-        return state.load(mark.state, find)
+        return state.load(mark.state, find, is_own=False)
     except Exception as error:  # such as of a view that the loop has made of an array which is shorter now
         raise Unkeepable("the checkpoint", f"impossible to read on another number of ranks: {error}") from error
 
