@@ -127,7 +127,8 @@ test: build $(VENV)/.extra-test
 DAILY_PARTS := 256
 DAILY_PART = $(shell echo $$(( $$(git log -1 --format=%ct 2> /dev/null || date +%s) / 86400 % $(DAILY_PARTS) + 1 )))
 
-test-rest: build $(VENV)/.torch
+test-rest: build $(VENV)/.torch $(VENV)/.jax
+	PYTHONPATH=$(abspath $(VENV))/jax $(PYTEST) -m '' tests/libraries/test_jax_in_a_graph.py
 	$(PYTEST) -m 'not quick and (not soak or in_part) and not useradd' --part=$(DAILY_PART)/$(DAILY_PARTS)
 
 test-all:
@@ -366,6 +367,11 @@ $(VENV)/.installed: $(VENV)/.made $(RECIPE)
 $(VENV)/.torch: $(VENV)/.extra-test
 	$(INSTALL) '$(TORCH)'
 	@$(COMPILE_PACKAGES)
+	@touch $@
+
+# The newest JAX, since its adapter has to follow it. It lies apart, or all other tests of JAX would run in CI too.
+$(VENV)/.jax: $(VENV)/.extra-test
+	pip install --quiet --no-compile --no-deps --upgrade --target $(VENV)/jax jax jaxlib ml_dtypes opt_einsum
 	@touch $@
 
 # The packages of one extra, without compiling the project again

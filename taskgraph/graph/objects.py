@@ -28,6 +28,7 @@ from taskgraph.state.objects.packed import Large, Packed, Places, from_parts
 from taskgraph.state.objects.shared import in_memory_of
 from taskgraph.state.probes.dry_run import DryRun, views_among
 from taskgraph.state.probes.opaque import opaque_among
+from taskgraph.state.probes.trial_copies import refuse_unrestorable
 from taskgraph.state.registry.adapter import load_adapters
 from taskgraph.state.registry.gaps import Gap
 from taskgraph.state.repeats.samples import excerpt_of, is_timer
@@ -52,6 +53,8 @@ class ObjectState(LoopState):
         The encoded `taskgraph.state.saving.edits.Start` of the objects, which snapshots then store. Empty if nothing
         needs it.
     """
+
+    _try_adapters = staticmethod(refuse_unrestorable)
 
     def __init__(
         self,

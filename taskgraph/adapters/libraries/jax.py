@@ -6,6 +6,7 @@ Tested with 0.12.
 from __future__ import annotations
 
 from importlib import import_module
+from importlib.util import find_spec
 from typing import Any
 
 import numpy as np
@@ -42,10 +43,15 @@ def _reduce_array(array: Any) -> Reduced | None:
     shards = [
         (one.device, pieces.setdefault(str(one.index), ArrayContent(_Piece(one)))) for one in array.addressable_shards
     ]
-    return _array, (array.shape, array.dtype, array.weak_type, array.sharding, shards)
+    sharding = array.sharding
+    if len(sharding.device_set) == 1 and not isinstance(sharding, jax.sharding.NamedSharding):
+        sharding = sharding.memory_kind  # its pickle would name a class that JAX has deprecated
+    return _array, (array.shape, array.dtype, array.weak_type, sharding, shards)
 
 
 def _array(shape: tuple[int, ...], dtype: Any, is_weak: bool, sharding: Any, shards: list[tuple[Any, Any]]) -> Any:
+    if isinstance(sharding, str | None):
+        sharding = jax.device_put(np.empty(0), shards[0][0]).sharding.with_memory_kind(sharding)
     pieces = []
     for device, data in shards:
         own = data.copy() if isinstance(data, Readable) else np.array(data)  # on the CPU JAX would keep a view
@@ -79,11 +85,13 @@ def _select(local_rank: int) -> Any:
 
 
 def _uses_devices() -> bool:
-    return bool(jax._src.xla_bridge.backends_are_initialized() and jax.default_backend() != "cpu")
+    """Judge by what is installed. Asking for the backend would start it, before the program has configured it."""
+    return jax.config.jax_platforms != "cpu" and any(map(find_spec, ("jax_plugins", "libtpu")))
 
 
-declare(lambda cls: cls.__name__ == "PjitFunction", caller=True)
-declare(lambda cls: cls.__name__ == "ArrayImpl" and cls.__module__.startswith("jax"), reduce_state=_reduce_array)
+_JITTED = type(jax.jit(_uses_devices))
+declare(lambda cls: cls is _JITTED, caller=True)
+declare(lambda cls: str(cls.__module__).startswith("jaxlib") and issubclass(cls, jax.Array), reduce_state=_reduce_array)
 declare("jax.Device", reduce=_reduce_device)
 declare_package("jaxlib", compiles=True)
 register_devices("jax", _select)

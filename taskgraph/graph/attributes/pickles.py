@@ -127,11 +127,17 @@ def _reduce_handle(value: Any) -> Any:
 
 
 def dump(
-    value: object, paths: Tables, task: object, memory: Sequence[object], copies: Container[int] | None
+    value: object,
+    paths: Tables,
+    task: object,
+    memory: Sequence[object],
+    copies: Container[int] | None,
+    on_adapted: Callable[[object], None],
 ) -> tuple[Packed, list[object]]:
     """Return the pickle of a value, and the objects that it lacks because they cannot be read.
 
     The parameters are those of `StatePickler`. With `copies` as None, large values stay within the pickle.
+    `on_adapted` is called with each of its `adapted` objects.
     """
 
     def attempt(lost: list[object] | None, *, is_deep: bool) -> tuple[Packed, list[object]]:
@@ -139,6 +145,8 @@ def dump(
         pickler = _Pickler(stream, paths, task, large, memory, is_state=True, is_deep=is_deep)  # type: ignore[arg-type]
         pickler.lost, pickler.copies = lost, copies
         pickler.dump(value)
+        for one in pickler.adapted.values():
+            on_adapted(one)
         return Packed(stream.getvalue(), tuple(large or ())), lost or []
 
     try:

@@ -30,8 +30,10 @@ from taskgraph.state.finding.walk import Unkeepable
 from taskgraph.state.objects import files, kinds
 from taskgraph.state.objects.packed import Packed
 from taskgraph.state.objects.views import in_rows
+from taskgraph.state.probes.trial_copies import ADAPTER_REMEDY, why_unrestorable
 from taskgraph.state.registry.adapter import SCRATCH_OBJECTS, adapter_of
 from taskgraph.state.registry.attributes import attributes_of
+from taskgraph.state.registry.gaps import Gap
 from taskgraph.state.registry.words import WORDS
 from taskgraph.state.source.globals import Globals, Way
 from taskgraph.state.watching.roles import is_handle, is_value
@@ -137,6 +139,13 @@ class TaskObjects:
         ]
         for node in self.unreadable:
             self.process.on_unreadable(self.id, self.shown(node.path), type(node.value))
+        for node in self.watch.nodes.values():
+            if node.kind is None and node.root not in self.covered:
+                self._try_adapter(node.value, self.shown(node.path))
+
+    def _try_adapter(self, value: object, name: str = "an object") -> None:
+        if why := why_unrestorable(value):
+            self.process.on_gap(Gap(f"{name} of task {self.id}", f"lost in a failure, since {why}", ADAPTER_REMEDY))
 
     def take_start(self) -> dict[str, Content]:
         """Return the contents of the small objects by path, and compute the digests of the others."""
@@ -337,7 +346,7 @@ class TaskObjects:
         memory += (one for one in self.borrowed().values() if type(one) is np.ndarray or adapter_of(type(one)).arrays)
         paths = Tables(self.borrowed_paths(), self.watch.paths, self.driver.paths)
         try:
-            return pickles.dump(value, paths, self.task, memory, copies)
+            return pickles.dump(value, paths, self.task, memory, copies, self._try_adapter)
         except (TaskgraphError, Unkeepable, MemoryError):
             raise
         except Exception as error:

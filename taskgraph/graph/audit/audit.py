@@ -90,7 +90,7 @@ class GraphAudit:
         self._is_broken = self._is_watching = self._has_begun = False
         self._boundary, self._began, self._cost_s = 0, 0.0, 0.0
         self._driver_data: DriverData | None = None
-        process.on_unreadable, process.on_gap = self._on_unreadable, self._note
+        process.on_unreadable, process.on_gap = self._on_unreadable, self._on_gap
         if board is not None:
             with self._harmless():
                 load_adapters()
@@ -119,6 +119,11 @@ class GraphAudit:
             "Otherwise use tg.register to define how it is saved",
         )
         self._tell(gap, cls, may_raise=False)
+
+    def _on_gap(self, gap: Gap) -> None:
+        self._note(gap)
+        if self._has_begun:  # the next look may come after a stop
+            self._tell(gap, gap.subject, may_raise=False)
 
     def _on_finding(self, finding: str, key: object, is_certain: bool) -> None:
         """Report what makes the result wrong even without a failure. It is no gap, so it prevents no retry or move."""

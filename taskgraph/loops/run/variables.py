@@ -33,6 +33,7 @@ from taskgraph.state.objects import settings
 from taskgraph.state.objects.kinds import BASE
 from taskgraph.state.objects.packed import Packed
 from taskgraph.state.objects.views import base_of, own_memory
+from taskgraph.state.probes.trial_copies import refuse_unrestorable
 from taskgraph.state.registry import holdings
 from taskgraph.state.registry.adapter import USE_STEPS, adapter_of
 from taskgraph.state.registry.directories import InSharedDirectory
@@ -62,6 +63,8 @@ class TaskVariables(LoopState):
     """
 
     outside: SharedObjects
+
+    _try_adapters = staticmethod(refuse_unrestorable)
 
     def __init__(
         self,

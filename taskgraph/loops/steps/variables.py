@@ -45,6 +45,7 @@ from taskgraph.state.probes.beside import IfPossible, Unsaved
 from taskgraph.state.probes.dry_run import DryRun, views_among
 from taskgraph.state.probes.opaque import opaque_among
 from taskgraph.state.probes.readings import digests_of_copies
+from taskgraph.state.probes.trial_copies import refuse_unrestorable
 from taskgraph.state.registry import holdings
 from taskgraph.state.registry.adapter import libraries, load_adapters
 from taskgraph.state.registry.attributes import ATOMS, attributes_of, is_found_by_name
@@ -104,6 +105,8 @@ class Variables(LoopState):
     Unkeepable
         An object can neither be restored in place nor pickled.
     """
+
+    _try_adapters = staticmethod(refuse_unrestorable)
 
     def __init__(
         self,

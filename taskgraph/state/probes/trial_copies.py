@@ -16,8 +16,8 @@ import threading
 import types
 import warnings
 import weakref
-from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, redirect_stdout
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
 from functools import partial
 from typing import Any, Self
 
@@ -33,9 +33,9 @@ from taskgraph.state.objects.packed import Packed
 from taskgraph.state.objects.whole import reduce_by_attributes
 from taskgraph.state.outputs import file_events
 from taskgraph.state.probes.budget import BUDGET
-from taskgraph.state.registry.adapter import SCRATCH_OBJECTS, Adapter, adapter_of, libraries
+from taskgraph.state.registry.adapter import SCRATCH_OBJECTS, Adapter, adapter_of, full_name, libraries
 from taskgraph.state.registry.attributes import ATOMS, builtin_type, dict_of
-from taskgraph.state.saving.pickling import NO_TASK, StatePickler, StateUnpickler
+from taskgraph.state.saving.pickling import NO_TASK, CannotCopy, StatePickler, StateUnpickler
 
 # Keep the side effects of loading a trial copy from changing the job. `taskgraph.state.probes.dry_run` tests whether
 # objects can be restored by loading their pickles, which runs constructors and ``__setstate__``. That code may draw
@@ -159,6 +159,8 @@ class TrialPickle:
     paths
         The paths of the objects that are restored in place, by id. With None, the pickle is for a stand-in, and copies
         plain objects by their attributes instead of through their libraries' pickling methods.
+    is_state
+        Whether to pickle as a snapshot does, and with the arrays on devices.
 
     Attributes
     ----------
@@ -173,9 +175,9 @@ class TrialPickle:
         The object cannot be pickled, or its pickle is not safe to load.
     """
 
-    def __init__(self, value: object, paths: Mapping[int, str] | None) -> None:
+    def __init__(self, value: object, paths: Mapping[int, str] | None, *, is_state: bool = False) -> None:
         stream = io.BytesIO()
-        pickler = _Pickler(stream, paths)
+        pickler = _Pickler(stream, paths, is_state=is_state)
         try:
             pickler.dump(value)
         except Exception:  # a snapshot reports this, with more detail
@@ -184,7 +186,7 @@ class TrialPickle:
         self._originals, self._shared, self.referred = pickler.originals, pickler.shared, pickler.referred
         self.classes = {type(one) for one in pickler.originals.values() if not is_standard(type(one))}
         self.classes -= {cls for cls in self.classes if issubclass(cls, ATOMS)}
-        if any(isinstance(one, DeviceMemory) for one in self._packed.large):
+        if not is_state and any(isinstance(one, DeviceMemory) for one in self._packed.large):
             raise Untried
 
     @property
@@ -214,6 +216,41 @@ def trial(*pickles: TrialPickle) -> Iterator[None]:
             yield
     finally:
         _originals.clear()
+
+
+_verdicts: dict[tuple[type, object], str] = {}
+
+
+def why_unrestorable(value: object) -> str:
+    """Return why the adapter of an object cannot make it again, as after an upgrade of its library, or an empty text.
+
+    One object is tried for each class and each function that an adapter names for that.
+    """
+    cls, made = type(value), None
+    if (adapter := adapter_of(cls)).reduce and not (adapter.kind or adapter.is_given):
+        with suppress(Exception):  # a snapshot reports that
+            made = adapter.reduce(value, True)
+    if not made or type(made[0]) is not types.FunctionType or made[0].__module__.startswith("taskgraph.state."):
+        return ""
+    if (key := (cls, made[0].__code__)) not in _verdicts:
+        _verdicts[key] = ""
+        with BUDGET.spending(), suppress(Untried), trial(pickled := TrialPickle(value, None, is_state=True)):
+            try:
+                pickled.load()
+            except MemoryError:
+                pass
+            except Exception as error:
+                _verdicts[key] = f"the adapter {made[0].__module__} cannot restore a {full_name(cls)}: {error!r}"
+    return _verdicts[key]
+
+
+ADAPTER_REMEDY = "Install a version of the library that it supports, or use tg.register to define how it is saved"
+
+
+def refuse_unrestorable(values: Iterable[object]) -> None:
+    """Raise `CannotCopy` if `why_unrestorable` has a reason for one of some objects."""
+    for why in filter(None, map(why_unrestorable, values)):
+        raise CannotCopy(f"{why}. {ADAPTER_REMEDY}")
 
 
 def fits(nbytes: int) -> bool:
@@ -246,8 +283,8 @@ def _original(number: int) -> object:
 
 
 class _Pickler(StatePickler):
-    def __init__(self, stream: io.BytesIO, paths: Mapping[int, str] | None) -> None:
-        super().__init__(stream, paths or {}, NO_TASK, [])
+    def __init__(self, stream: io.BytesIO, paths: Mapping[int, str] | None, *, is_state: bool) -> None:
+        super().__init__(stream, paths or {}, NO_TASK, [], is_state=is_state)
         self._makes_stand_ins = paths is None
         self.originals: dict[int, object] = {}
         self.shared: dict[int, object] = {}

@@ -156,6 +156,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         copies of lists in `paths`.
     types
         The classes of the objects that were reduced.
+    adapted
+        One of the objects that adapters have reduced, for each function that makes them again.
     weak
         Weak references to the targets of all pickled weak references.
     """
@@ -183,6 +185,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         self._task = task
         self.large = large
         self.types: set[type] = set()
+        self.adapted: dict[int, object] = {}
         self.ordinary, self.exceptions = set(), (SCRATCH_OBJECTS, NAMES)
         self.make_array = None if self._memory else array_of
         self.weak: list[weakref.ref[Any]] = []
@@ -366,6 +369,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             return importlib.import_module, (name,)
         reduce = adapter_of(cls).reduce
         if reduce is not None and (made := reduce_constant(value) or reduce(value, is_state)):
+            self.adapted.setdefault(id(getattr(made[0], "__code__", None)), value)
             return made
         if self.left_out is not None and _is_scratch(value) and self._leaves_out(value):
             return LeftOut, ("",)

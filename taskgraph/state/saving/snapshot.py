@@ -248,6 +248,10 @@ class LoopState:
         """Return the tensors whose hooks belong to the state."""
         return {path: one for path, one in self._found.items() if one[1].is_tensor}
 
+    @staticmethod
+    def _try_adapters(values: Iterable[object]) -> None:
+        """Raise `CannotCopy` if an adapter cannot restore one of the objects that it has just pickled."""
+
     def _note_contents(self, contents: Sequence[tuple[str, Any]]) -> None:
         """Inspect the contents that a snapshot has just taken, each with its path. The default does nothing."""
 
@@ -522,6 +526,7 @@ class LoopState:
                 raise
             self._is_deep = True
             return self._dump(value, copies)
+        self._try_adapters(pickler.adapted.values())
         self._weak += pickler.weak
         self._pickled |= pickler.types
         state = Packed(stream.getvalue(), tuple(pickler.large or ()))
