@@ -31,11 +31,11 @@ class ConstantDraws(TorchDispatchMode):  # type: ignore[misc]
         If set, it draws an error in the last bits of each term of a product or a sum, to show what rounding can do.
     has_16_bits
         Whether any result had half precision.
-    is_incomplete
-        Whether a draw or a batch normalization could not be replaced.
+    has_drawn, normalizes_batch
+        Whether a draw, or a batch normalization, could not be replaced.
     """
 
-    is_precise = has_16_bits = is_incomplete = False
+    is_precise = has_16_bits = has_drawn = normalizes_batch = False
     jitter: torch.Generator | None = None
 
     def __torch_dispatch__(self, op: Any, types: object, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
@@ -50,7 +50,8 @@ class ConstantDraws(TorchDispatchMode):  # type: ignore[misc]
         result = op(*args, **kwargs or {})
         name = name.removesuffix("_like").rstrip("_")
         self.has_16_bits |= getattr(result, "dtype", None) in (torch.bfloat16, torch.float16)
-        self.is_incomplete |= name in _OTHER_DRAWS or _normalizes_batch(name, args)
+        self.has_drawn |= name in _OTHER_DRAWS
+        self.normalizes_batch |= _normalizes_batch(name, args)
         if op is torch.ops.aten.bernoulli.default:  # a probability of 0 protects padding
             return result.copy_(args[0] > 0)
         if name == "randint":

@@ -2,7 +2,8 @@
 
 What a few samples give together is compared with what their two halves give, combined as the trainer combines
 micro-batches. A finding ends the job, so a difference counts only if rounding, chance and the order of the samples
-cannot explain it. An exception proves nothing either: the user's code may need a fixed batch size.
+cannot explain it. An exception proves nothing either: the user's code may need a fixed batch size. Where draws hide
+the exact values, many trials still show whether the result grows with the number of samples, as a sum does.
 """
 
 from __future__ import annotations
@@ -36,6 +37,12 @@ _TOLERANCE, _TOLERANCE_OF_16_BITS = 1e-3, 0.1
 _MOST_SAMPLES = 8
 _ATTEMPTS = 3
 """A few samples may happen to have the same length or class."""
+_SEEDS = 20
+"""So many seeds have to give the same result, since a few draws of a coin may agree by chance."""
+_SMALLER, _LARGER = 0.6, 1.3
+"""A sum is 2 times the mean of its halves, or the root of that if it consists of noise. These ratios lie in between."""
+_FIRST_SCORE, _FULL_SCORE = 6, 36
+"""A trial beyond a ratio scores 1, any other -2. A fair coin reaches the full score once in two million times."""
 _ENTRIES = 4096
 """About this many entries of each parameter's gradient are compared."""
 
@@ -61,6 +68,10 @@ class _Comparison(ABC, Generic[Result]):
     @abstractmethod
     def _distances(self, one: Result, other: Result) -> dict[str, float]:
         """Return the relative differences of two results, by name."""
+
+    @abstractmethod
+    def _size(self, result: Result, name: str) -> float:
+        """Return the magnitude of a part of a result."""
 
     def _has_room(self) -> bool:
         """Return whether to try. A device raises when its memory runs out, but the host would kill the rank."""
@@ -89,18 +100,46 @@ class _Comparison(ABC, Generic[Result]):
             found = self._distances(whole, self._measure([samples[:middle], samples[middle:]]))
             tolerance = _TOLERANCE_OF_16_BITS if mode.has_16_bits else _TOLERANCE
             found = {name: size for name, size in found.items() if size > tolerance and name not in self._undecided}
-            if not found or self._has_drawn or mode.is_incomplete:
+            if not found or mode.normalizes_batch:
                 return {}
-        orders = [samples[1], samples[0], *samples[2:]], [*samples[1:], samples[0]]
-        controls = [
-            (self._measure([order], seed), 10 if mode.has_16_bits else 100) for seed, order in enumerate(orders, 1)
-        ]
-        mode.jitter = torch.Generator()
-        controls += [(self._measure([samples]), 4) for _ in range(2)]
-        for control, margin in controls:
+        self._has_drawn |= mode.has_drawn
+        for control, margin in self._controls(samples, mode):
             noise = self._distances(whole, control)
             self._undecided.update(name for name in found if not margin * noise.get(name, math.nan) < found[name])
-        return {name: size for name, size in found.items() if name not in self._undecided}
+            if self._undecided >= found.keys():
+                break
+        mode.jitter, mode.is_precise = None, False
+        if proven := {name: size for name, size in found.items() if name not in self._undecided}:
+            return proven
+        if scaled := self._of_another_scale(samples, found) if self._has_drawn else []:
+            self._undecided.difference_update(scaled)
+        return {name: found[name] for name in scaled}
+
+    def _controls(self, samples: Sequence[Any], mode: ConstantDraws) -> Iterator[tuple[Result, int]]:
+        """Yield the whole with other draws, orders and rounding, and by how much a finding must exceed each change."""
+        orders = [[samples[1], samples[0], *samples[2:]], [*samples[1:], samples[0]]]
+        for seed, order in enumerate(orders + [list(samples)] * _SEEDS * self._has_drawn, 1):
+            yield self._measure([order], seed), 10 if mode.has_16_bits else 100
+        mode.jitter = torch.Generator()
+        for _ in range(2):
+            yield self._measure([samples]), 4
+
+    def _of_another_scale(self, samples: Sequence[Any], names: Iterable[str]) -> list[str]:
+        """Return those results whose whole is much larger than their halves' mean for most draws, or much smaller.
+
+        Each trial has another order, so that an augmentation which mixes samples has the same partners in both.
+        """
+        scores, middle = {(name, up): _FIRST_SCORE for name in names for up in (True, False)}, len(samples) // 2
+        for seed in range(5 * _FULL_SCORE):
+            order = [samples[at] for at in np.random.default_rng(seed).permutation(len(samples))]
+            results = self._measure([order], seed), self._measure([order[:middle], order[middle:]], seed)
+            for name, up in scores:
+                whole, halves = (self._size(result, name) for result in results)
+                scores[name, up] += 1 if (whole > _LARGER * halves if up else whole < _SMALLER * halves) else -2
+            scores = {key: score for key, score in scores.items() if score > 0}
+            if not scores or max(scores.values()) >= _FULL_SCORE:
+                break
+        return [name for (name, _), score in scores.items() if score >= _FULL_SCORE]
 
     def _load(self, data: Any, indices: Indices, seed: int = 0) -> Any:
         with self._isolated():
@@ -155,6 +194,9 @@ class MetricsCheck(_Comparison[tuple[dict[str, float], list[dict[str, float]]]])
             size = np.nanmax([abs(part.get(name, 0.0)) for part in (*one[1], *other[1])])
             distances[name] = abs(one[0][name] - other[0][name]) / (float(size) or 1.0)
         return distances
+
+    def _size(self, result: Any, name: str) -> float:
+        return float(abs(result[0].get(name, math.nan)))
 
 
 class LossCheck(_Comparison[list[Any]]):
@@ -218,7 +260,7 @@ class LossCheck(_Comparison[list[Any]]):
             samples = self._load(self._recipe.data, indices[: max(plan.batch_size // plan.tasks, 2)])
             with independent_samples() as mode:
                 found = self._statistics_in_use(samples) if self._has_room() else []
-            names = [] if self._has_drawn or mode.is_incomplete else found
+            names = [] if self._has_drawn or mode.has_drawn or mode.normalizes_batch else found
         if names:
             self._process.refuse(
                 "buffers",
@@ -278,6 +320,9 @@ class LossCheck(_Comparison[list[Any]]):
         # The divisors of the halves look wrong, but the loss makes up for that.
         self._is_misleading |= found <= _TOLERANCE and suspicion_of(self._divisors) is not None
         return {"loss": found}
+
+    def _size(self, result: list[Any], name: str) -> float:
+        return math.hypot(*map(np.linalg.norm, result))
 
 
 @contextmanager

@@ -152,8 +152,26 @@ UNDECIDED = {
     "noise": lambda x: x + torch.tensor(np.random.normal(size=x.shape)).float(),
     "flips": lambda x: torch.stack([row.flip(0) if random.random() < 0.8 else row for row in x]),
     "mixup": lambda x: x.lerp(x[torch.randperm(len(x))], 0.3),
+    "mixup by NumPy": lambda x: x.lerp(x.flip(0), np.random.beta(0.2, 0.2)),
+    "no noise": lambda x: x + 0 * np.random.normal(),
     "fixed size": lambda x: x.view(2, 4),
 }
+
+
+@pytest.mark.parametrize("name", list(UNDECIDED)[:-1])
+def test_draws_do_not_hide_a_sum(name):
+    with pytest.raises(tg.UsageError, match=REFUSAL):
+        train(nn.Linear(4, 4), lambda model, x: squares(model, UNDECIDED[name](x)) * len(x))
+
+
+def test_draws_without_much_effect_hide_no_mistake():
+    with pytest.raises(tg.UsageError, match=REFUSAL):
+        train(nn.Linear(4, 4), lambda model, x: WRONG["masked mean"](model(x + 1e-6 * random.random()), x))
+
+
+def test_draws_do_not_hide_a_metric_that_counts():
+    with pytest.raises(tg.UsageError, match="of the evaluation do not add up"):
+        train(nn.Linear(4, 4), squares, eval_data=DATA, metrics=lambda _, x: (UNDECIDED["noise"](x) > 0).sum())
 
 
 @pytest.mark.parametrize("name", UNDECIDED)
