@@ -6,7 +6,7 @@ import importlib.util
 
 import pytest
 
-from tests.helpers.scripts import run
+from tests.helpers.scripts import run, twin
 from tests.loops.steps.test_other_ranks import write
 
 VECTORS = """
@@ -86,7 +86,7 @@ def test_each_rank_gets_its_part_of_the_whole(tmp_path, library, source, old, ne
     if importlib.util.find_spec(library) is None:
         pytest.skip(f"{library} is missing: make conda-test")
     script = write(tmp_path, source)
-    expected = run(script, ranks=1, env={"PLAIN": ""}).stdout
+    expected = twin(tmp_path / "plain", source, ranks=1).stdout
     assert run(script, ranks=old, checkpoint="saved", env={"JOB_STOPS": ""}).status == 75
     done = run(script, ranks=new, checkpoint="saved")
     assert (done.status, done.stdout) == (0, expected), done

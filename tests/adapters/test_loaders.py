@@ -17,7 +17,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from taskgraph.state.registry.adapter import load_adapters
-from tests.helpers.scripts import run, start, survives, write
+from tests.helpers.scripts import run, start, survives, twin, write
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:This (process|DataLoader)"),  # the workers are forks, and may outnumber cores
@@ -239,7 +239,7 @@ def test_sigterm_to_ranks_and_workers_is_a_stop(tmp_path):
     script, env = write(tmp_path, DATA + loop), {"TMPDIR": str(tmp_path)}
     with start(script, checkpoint="saved", env=env) as job:
         assert (stopped := job.finish(150)).status == 75, stopped
-    assert run(script, checkpoint="saved", env=env).stdout == run(script, env=env | {"PLAIN": ""}).stdout != ""
+    assert run(script, checkpoint="saved", env=env).stdout == twin(tmp_path / "plain", DATA + loop, env=env).stdout
 
 
 @pytest.mark.soak

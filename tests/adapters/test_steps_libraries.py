@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import taskgraph as tg
-from tests.helpers.scripts import files_in, run, stopped_and_resumed, survives, write
+from tests.helpers.scripts import files_in, run, run_plain, stopped_and_resumed, survives, write
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "steps"
 
@@ -37,7 +37,7 @@ def test_an_example_survives_with_the_result_of_its_original(tmp_path, name, arg
     for folder in ("plain", "protected"):
         (tmp_path / folder).mkdir()
     options = {"flags": flags, "env": {"TMPDIR": str(tmp_path)}}  # workers that are killed leave a directory
-    plain = run(original, *arguments, cwd=tmp_path / "plain", **options)
+    plain = run_plain(original, *arguments, cwd=tmp_path / "plain", **options)
     done = run(example, *arguments, cwd=tmp_path / "protected", faults=f"kill rank=1 step={step}", **options)
     assert "goes on at " in done.stderr, done
     assert "NOT PROTECTED" not in done.stderr, done
@@ -49,7 +49,8 @@ def test_an_example_survives_with_the_result_of_its_original(tmp_path, name, arg
 @pytest.mark.soak
 def test_ddp_goes_on_within_an_epoch_of_a_loader_with_workers(tmp_path):
     source = """
-        import torch, torch.distributed as dist
+        import multiprocessing, torch, torch.distributed as dist
+        multiprocessing.set_start_method("fork")  # the script has no guard for its main code
 
         class Noisy(torch.utils.data.Dataset):
             def __len__(self):

@@ -15,6 +15,7 @@ from taskgraph.graph.replay.file import TaskReplay
 from taskgraph.graph.replay.player import Player
 from taskgraph.training.batches import BatchPlan
 from taskgraph.training.parameters import ELEMENTWISE
+from tests.helpers import scripts
 from tests.helpers.recipe_checks import files_of_torch
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "training" / "digits.py"
@@ -258,7 +259,7 @@ SLEEPY_TRAINER = """
 @pytest.mark.soak
 def test_an_idle_rank_relieves_the_rank_that_has_taken_over_a_task_of_the_trainer(mpirun, tmp_path):
     env, options = files_of_torch(tmp_path), {"cwd": tmp_path, "timeout_s": 240}
-    alone = mpirun.run(SLEEPY_TRAINER, ranks=1, args=[0], env=env, **options)
+    alone = scripts.alone(tmp_path / "alone", SLEEPY_TRAINER, 0, **env)
     env |= {"TASKGRAPH_RANKS_PER_HOST": "1", "TASKGRAPH_FAULTS": "kill rank=0 epoch=5"}
     done = mpirun.run(SLEEPY_TRAINER, ranks=4, args=[0.2], env=env, **options)
     assert (done.status, done.stdout.splitlines()[-1]) == (0, alone.stdout.splitlines()[-1]), done
@@ -268,7 +269,7 @@ def test_an_idle_rank_relieves_the_rank_that_has_taken_over_a_task_of_the_traine
 def test_trainers_in_a_row_leave_the_same_state_on_every_rank_also_after_a_kill(mpirun, tmp_path):
     env = files_of_torch(tmp_path)
     options = {"cwd": tmp_path, "ulfm": True, "timeout_s": 240}
-    alone = mpirun.run(IN_A_ROW, ranks=1, env=env, **options)
+    alone = scripts.alone(tmp_path / "alone", IN_A_ROW.read_text(), **env)
     done = mpirun.run(IN_A_ROW, ranks=3, env=env | {"TASKGRAPH_FAULTS": "kill rank=1 epoch=14"}, **options)
     assert "steps, 1 failure survived" in done.stderr, done
     assert re.search(r"goes back to step \d+ with", done.stderr), done

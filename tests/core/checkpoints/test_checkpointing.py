@@ -101,8 +101,8 @@ def test_a_job_that_was_killed_goes_on_from_the_newest_complete_checkpoint_on_an
 
 
 @pytest.mark.soak
-def test_a_checkpoint_has_only_what_changed_and_a_killed_job_goes_on_from_it(job):
-    whole = job.run(program=TABLE, resume="never")
+def test_a_checkpoint_has_only_what_changed_and_a_killed_job_goes_on_from_it(job, tmp_path):
+    whole = job.run(program=TABLE, ranks=1, checkpoint=tmp_path / "of the reference")
     killed_in(job, 27, program=TABLE)
     store = CheckpointStore(str(job.url), job.name)
     unfinished = [one for one in store.survey().complete if not one.final]
@@ -111,7 +111,7 @@ def test_a_checkpoint_has_only_what_changed_and_a_killed_job_goes_on_from_it(job
         if one.written > manifest.written:  # a rescue, if it was fast enough, has written the whole state
             store.remove(one.name)
     assert sum(manifest.sizes) < 2 * 8e6 / 2
-    done = job.run(program=TABLE, ranks=1, pause_s=0.05)  # with another pause it would be the first job again
+    done = job.run(program=TABLE, ranks=1, pause_s=0.05)
     assert went_on_at(done) == manifest.name.boundary, done
     assert done.stdout.splitlines()[-1] == whole.stdout.splitlines()[-1]
 

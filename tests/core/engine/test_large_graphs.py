@@ -12,7 +12,7 @@ import xxhash
 
 import taskgraph as tg
 from taskgraph.testing import mpirun
-from tests.helpers.scripts import LIMIT_S, run, write
+from tests.helpers.scripts import LIMIT_S, run, twin, write
 
 PROGRAM = Path(__file__).parents[2] / "programs" / "large_graph.py"
 MIB, EPOCHS = 20, 8
@@ -277,7 +277,7 @@ else:
 @pytest.mark.parametrize("kind", ["tg.steps", "tg.run"])
 def test_a_loop_keeps_its_snapshots_on_disk_if_it_is_told_to(tmp_path, directory, kind):
     script = write(tmp_path, LOOP)
-    expected = run(script, kind, env={"PLAIN": ""}, flags=FLAGS).stdout
+    expected = twin(tmp_path / "plain", LOOP, kind).stdout
     options = {"faults": "kill rank=1 step=5", "directory": directory, "env": {"SLOTS": directory}}
     done = run(script, kind, flags=FLAGS, **options, **ON_DISK)
     assert (done.status, done.stdout) == (0, expected) and expected.startswith("result"), done

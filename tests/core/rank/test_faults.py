@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 import taskgraph as tg
 from taskgraph.core.protocol.faults import Draw, Fault, draw, expand, parse
-from taskgraph.testing import exit_at, kill_at, kill_host, kill_keeper, raise_at, stop_at
+from taskgraph.testing import exit_at, kill_at, kill_host, kill_keeper, raise_at, spmd, stop_at
 from taskgraph.testing.proofs import Comparison, read
 from taskgraph.trace import PHASES, POINTS
 from tests.helpers.jobs import job_of
@@ -178,12 +178,10 @@ def run(mpirun, directory, *some, hosts=1, ranks=4, program=TREE):
 
 @pytest.fixture(scope="module")
 def without(tmp_path_factory):
-    """Return the proof of a run without failures."""
-    from taskgraph.testing import spmd
-
+    """Return the proof of a run in one process, without failures."""
     directory = tmp_path_factory.mktemp("without") / "proof"
     directory.mkdir()
-    spmd.run(TREE, ranks=4, env={"TASKGRAPH_PROOF": str(directory)}, ulfm=True, timeout_s=120)
+    spmd.run(TREE, ranks=1, env={"TASKGRAPH_PROOF": str(directory)}, timeout_s=120)  # only ranks write a proof
     return read(directory)
 
 

@@ -98,7 +98,7 @@ def test_ddp_survives_the_loss_of_a_host_while_it_writes_its_model(tmp_path, wid
     pytest.importorskip("torch")
     options = {"flags": ["--torch"], "ranks_per_host": 1, "backups": 1, "env": {"WIDTH": str(width)}}
     script = scripts.write(tmp_path, DDP)
-    plain = scripts.run(script, **options | {"env": options["env"] | {"PLAIN": ""}})
+    plain = scripts.twin(tmp_path / "plain", DDP, flags=["--torch"], env=options["env"])
     done = scripts.run(script, faults=faults, **options)
     assert re.search(r"goes on at step [1-9]", done.stderr), done
     assert (done.status, done.stdout) == (0, plain.stdout), done
@@ -110,7 +110,7 @@ def test_ddp_with_a_large_model_stops_and_resumes(tmp_path):
     pytest.importorskip("torch")
     options = {"ranks": 2, "flags": ["--torch"], "env": {"WIDTH": "2100"}}
     script = scripts.write(tmp_path, DDP)
-    plain = scripts.run(script, **options | {"env": options["env"] | {"PLAIN": ""}})
+    plain = scripts.twin(tmp_path / "plain", DDP, flags=["--torch"], env=options["env"])
     _, resumed = scripts.stopped_and_resumed(script, **options)
     assert "goes on at step" in resumed.stderr, resumed
     assert resumed.stdout == plain.stdout, resumed
@@ -152,7 +152,7 @@ def test_ddp_goes_on_behind_earlier_loops_whose_last_states_lie_in_shared_memory
         dist.destroy_process_group()
     """
     options = {"flags": ["--torch"], "checkpoint": "saved"}
-    plain = scripts.run(scripts.write(tmp_path / "plain", source), env={"PLAIN": ""}, **options)
+    plain = scripts.twin(tmp_path / "plain", source, flags=["--torch"])
     done = scripts.run(scripts.write(tmp_path / "protected", source), **options)
     assert "goes on at epoch " in done.stderr, done  # a large snapshot is put off until its memory is ready
     assert (done.status, done.stdout) == (0, plain.stdout), done

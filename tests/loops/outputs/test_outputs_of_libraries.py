@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from taskgraph.launch.preload import LIBRARY
-from tests.helpers.scripts import run, write
+from tests.helpers.scripts import run, twin, write
 
 pytestmark = pytest.mark.skipif(not LIBRARY.exists(), reason="libjournal.so is not built")
 
@@ -26,8 +26,7 @@ def killed_twice(folder, before, step, after, ranks=1, **env):
     """Assert that a script prints the same with deaths in two of its steps as without taskgraph."""
     body = f"{step}\n            comm.Barrier()\n            step in (2, 5) and die_once(step, rank=0)"
     source = f"{before}\n        for step in tg.steps(8):{body}{after}"
-    plain = run(write(folder / "plain", source), ranks=None if ranks == 1 else ranks, env={"PLAIN": "", **env})
-    assert (plain.status, bool(plain.stdout)) == (0, True), plain
+    plain = twin(folder / "plain", source, ranks=ranks, env=env)
     done = run(write(folder / "killed", source), ranks=ranks, env=env)
     assert (done.status, done.stdout) == (0, plain.stdout), done
     assert done.stderr.count("at step 5") == 1, done

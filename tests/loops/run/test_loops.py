@@ -12,6 +12,7 @@ import pytest
 
 import taskgraph as tg
 from taskgraph.loops.run import runner, scheduler
+from tests.helpers.scripts import alone
 
 STEPS = 9
 
@@ -278,8 +279,8 @@ OUTSIDE = """
 
 
 @pytest.mark.soak
-def test_variables_at_module_level_survive_with_their_task(mpirun):
-    whole = mpirun.run(OUTSIDE, ranks=3)
+def test_variables_at_module_level_survive_with_their_task(mpirun, tmp_path):
+    whole = alone(tmp_path / "alone", OUTSIDE)
     killed = mpirun.run(OUTSIDE, ranks=3, ulfm=True, env={"TASKGRAPH_FAULTS": "kill rank=1 step=200"})
     assert "1 failure survived" in killed.stderr, killed
     assert killed.stdout == whole.stdout != "", whole
@@ -594,7 +595,7 @@ KILLED = """
 
 
 def test_under_mpi_processes_die_and_the_result_has_the_same_bits(mpirun, tmp_path):
-    whole = mpirun.run(KILLED, ranks=1, cwd=tmp_path)
+    whole = alone(tmp_path / "alone", KILLED)
     killed = mpirun.run(KILLED, ranks=3, args=["killed"], ulfm=True, cwd=tmp_path)
     assert killed.stdout == whole.stdout != "", killed
     assert "2 failures survived" in killed.stderr, killed

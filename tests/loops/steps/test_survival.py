@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.helpers.scripts import files_in, run, survives, write
+from tests.helpers.scripts import files_in, reference, run, survives, twin, write
 
 SUMS = """
     u, total = np.arange(2000.0) + comm.rank, np.empty(2000)
@@ -219,9 +219,9 @@ def test_an_active_request_puts_the_boundary_off(tmp_path):
 @pytest.mark.parametrize("phase", ["commit.exiting", "snapshot.complete"])
 def test_a_death_within_the_engine_is_survived(tmp_path, phase):
     step = "" if phase == "commit.exiting" else "step=5"
-    plain = run(write(tmp_path, SUMS), env={"PLAIN": ""})
+    printed, _ = reference(tmp_path / "plain", SUMS)
     done = run(write(tmp_path, SUMS), faults=f"kill rank=1 {step or 'step=11'} phase={phase}")
-    assert (done.status, done.stdout) == (0, plain.stdout), done
+    assert (done.status, done.stdout) == (0, printed), done
     assert "fault injected" in done.stderr
 
 
@@ -238,7 +238,7 @@ def test_with_the_default_pacing_a_script_goes_on_at_an_earlier_boundary(tmp_pat
                     die_once()
         say(comm.gather(u.sum()))
     """
-    plain = run(write(tmp_path / "plain", source), env={"PLAIN": ""})
+    plain = twin(tmp_path / "plain", source)
     done = run(write(tmp_path / "protected", source), env={"PACED": ""})
     assert (done.status, done.stdout) == (0, plain.stdout), (done, plain)
     (step,) = re.findall(r"goes on at step (\d+)", done.stderr)
