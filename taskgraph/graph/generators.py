@@ -2,6 +2,7 @@
 
 Each task has a `Stream`, and so has each replicated object. Its seed follows from its name and from the job's *key*,
 which comes from the script's seeds, or else from entropy. `taskgraph._native.state.generators` swaps the streams.
+A stream also holds what the task's epochs have changed in `os.environ`.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from taskgraph._native.state.generators import Region, Stream, Switch
 from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 from taskgraph.graph.random_streams import generators_lock, seed_of
-from taskgraph.state.objects import random_state, seeds
+from taskgraph.state.objects import environment, random_state, seeds
 from taskgraph.state.registry.adapter import load_adapters
 
 _Result = TypeVar("_Result")
@@ -101,6 +102,21 @@ class Streams:
                 if name not in self._known:
                     self._add(name, generator)
 
+    def watch_environment(self, *, is_state: bool) -> None:
+        """Say whether the program's changes to `os.environ` now belong to the running task."""
+        environment.watch()
+        environment.watchers[:] = [one for one in environment.watchers if one != self._add_environment]
+        environment.watchers += [self._add_environment] if is_state and self._has_states else []
+
+    def _add_environment(self) -> bool:
+        """Swap the environment too. This waits for the first change, since it slows each switch."""
+        with generators_lock:
+            if self._of_driver is not None and environment.NAME not in self._known:
+                first = environment.take()
+                parts = environment.take, environment.restore, lambda _: environment.restore(first), dict
+                self._add(environment.NAME, random_state.GlobalGenerator(*parts))
+        return True
+
     def _add(self, name: str, generator: random_state.GlobalGenerator) -> None:
         self._known[name] = generator
         sources, running = self._sources(name, generator), self._switch.running
@@ -134,6 +150,8 @@ class Streams:
     def load(self, stream: Stream, states: States | None, name: tuple[int | str, ...]) -> None:
         """Give a stream the states that `save` has returned. With None, it returns to the seed of its name."""
         seed = seed_of((self.key.number, *name))
+        if states and environment.NAME in states:
+            self._add_environment()
         self._origins[stream] = _Origin(seed, states or {})
 
         def assign() -> None:
@@ -159,6 +177,7 @@ class Streams:
     def close(self) -> None:
         """Give the generators back to the driver, as it has left them."""
         with generators_lock, self._at_end:
+            self.watch_environment(is_state=False)
             if self._of_driver is not None:
                 self._of_driver.call(bool)
 

@@ -13,6 +13,7 @@ import torch
 
 from taskgraph.state.comparing.contents import Cache, ContentReader
 from taskgraph.state.finding.digest import checksum
+from taskgraph.state.objects import environment
 from taskgraph.state.registry.attributes import class_data
 
 UNSET: Any = object()
@@ -104,6 +105,16 @@ class DictItems(Holder):
 
     def path_of(self, key: Any) -> str:
         return f"{self.path}[{key!r}]" if isinstance(key, str | int) else self.path
+
+
+class Environment(DictItems):
+    """`os.environ`, without the changes that libraries make for themselves."""
+
+    def read(self) -> dict[Any, Any]:
+        return dict(self.target)
+
+    def changes(self) -> Iterator[ChangedValue]:
+        return (one for one in super().changes() if one.key in environment.written)
 
 
 class Attributes(DictItems):

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import io
 import logging
+import os
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
@@ -30,7 +31,7 @@ import numpy as np
 import torch
 
 from taskgraph.core.system.origin import is_of_program
-from taskgraph.state.objects import random_state
+from taskgraph.state.objects import environment, random_state
 from taskgraph.state.objects.kinds import SCRATCH, kind_of
 from taskgraph.state.objects.mapped import mapped_file
 from taskgraph.state.registry.adapter import SCRATCH_OBJECTS
@@ -239,11 +240,19 @@ class Scan:
                 self._open(holders.Cell(name, cell), visit)
         self._open(holders.Attributes(function.__name__, vars(function)), visit)
         self._follow([(f"{function.__name__}.__defaults__", function.__defaults__)], visit)
+        if "environ" in function.__code__.co_names:
+            self._distant.append(self._environment)
         for variables, name, depth in variables_used(function.__code__, function.__globals__):
             if depth > 1:
                 self._distant.append(partial(self._variable, variables, name))
             else:
                 self._variable(variables, name)
+
+    def _environment(self) -> None:
+        if environment.NAME not in self._seen and id(os.environ) not in SCRATCH_OBJECTS:
+            self._seen[environment.NAME] = os.environ
+            environment.watch()
+            self.holders.append(holders.Environment(environment.NAME, os.environ))
 
     def _variable(self, variables: Mapping[str, Any], name: str) -> None:
         if (id(variables), name) not in self._seen:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import shutil
 
@@ -34,6 +35,13 @@ SEEDED = {
     ),
     "distribution of SciPy": Program(
         f"{SEED}; self.x = scipy.stats.norm()", "return self.x.rvs() + scipy.stats.expon.rvs()", "import scipy.stats"
+    ),
+    "environment": Program(
+        "os.environ.pop('TALLY', None)",
+        "if epoch >= LATE: os.environ.update(TALLY=os.getenv('TALLY', '1') + str(self.id))\n"
+        "if epoch == EPOCHS - 1: return int(os.environ.pop('TALLY'))\n"
+        "return int(os.getenv('TALLY', 0))",
+        "import os",
     ),
     "thread of the task": Program(
         SEED,
@@ -74,6 +82,19 @@ def test_the_draws_of_an_import_do_not_count_for_the_task_that_comes_first(tmp_p
     monkeypatch.syspath_prepend(tmp_path)
     program = Program("random.seed(1)", "import draws_when_imported; return random.random()")
     assert program.run() == program.plain()
+
+
+def test_what_an_import_or_a_cached_function_puts_into_the_environment_serves_all_tasks(tmp_path, monkeypatch):
+    (tmp_path / "sets_when_imported.py").write_text("import os; os.environ['OF_IMPORT'] = '1'")
+    monkeypatch.syspath_prepend(tmp_path)
+    for name in "OF_IMPORT", "OF_CACHE", "OF_TASK":
+        monkeypatch.setenv(name, "0")
+    program = Program(
+        step="os.environ['OF_TASK'] = '1'; import sets_when_imported; set_up()\n"
+        "return int(os.environ['OF_IMPORT']) + int(os.environ['OF_CACHE'])",
+        top="import functools, os\n@functools.cache\ndef set_up(): os.environ['OF_CACHE'] = '1'",
+    )
+    assert (np.unique(program.run()).tolist(), os.environ["OF_TASK"]) == ([2], "0")
 
 
 WALK = """

@@ -125,6 +125,14 @@ MISTAKES = {
         Refusal("seen"),
         Gap("seen['calls']"),
     ),
+    "environment": Row(
+        """
+        def value(step):
+            os.environ["CALLS"] = str(int(os.environ.get("CALLS", "0")) + 1)
+            return int(os.environ["CALLS"])
+        """,
+        trainer=Gap("os.environ['CALLS']"),
+    ),
     "class attribute": Row(
         """
         class Schedule:
@@ -283,6 +291,14 @@ MISTAKES = {
 }
 
 LOOK_ALIKES = {
+    "environment for a child": Row(
+        """
+        def value(step):
+            os.environ["STEP"] = str(step)
+            os.environ.setdefault("QUIET", "1")
+            return int(os.environ["STEP"]) + int(os.environ["QUIET"])
+        """
+    ),
     "constant table": Row(
         """
         table = [(step, step**2) for step in range(20_000)]

@@ -74,6 +74,7 @@ class ProcessState:
             if self._is_watching:
                 self.check_driver()
                 self._is_watching = False
+                self.generators.watch_environment(is_state=False)
                 for driver in self.drivers():
                     driver.pause()
 
@@ -85,6 +86,7 @@ class ProcessState:
                 for driver in self.drivers():
                     driver.begin(of_tasks)
                 self._is_watching, self.read_by_builds = True, Cache()
+                self.generators.watch_environment(is_state=True)
 
     # ---- the tasks ----
 

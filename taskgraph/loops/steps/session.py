@@ -67,7 +67,7 @@ from taskgraph.loops.steps.writers import wait_for_writers
 from taskgraph.loops.variables import large_state
 from taskgraph.notices import say
 from taskgraph.state.comparing.excerpts import Excerpts
-from taskgraph.state.objects import seeds
+from taskgraph.state.objects import environment, seeds
 from taskgraph.state.registry import directories
 from taskgraph.state.registry.gaps import note_gap
 from taskgraph.state.repeats.divergence import Circumstances
@@ -199,6 +199,8 @@ class Session:
     def start(self) -> None:
         """Start the job, and find the state to resume from."""
         self.state.note_start()
+        environment.watch()
+        environment.watchers.append(lambda: bool(self.progress.loops))
         with self._in_engine(may_call=True):
             self._engine.next_epoch()
         config, edit, is_resuming = self.job._config, self.state.edit, self.saved is not None

@@ -37,6 +37,7 @@ from taskgraph.state.finding.digest import Prints
 from taskgraph.state.finding.entries import Entry, LeftOut, Slot, assign, entries_of, is_ours
 from taskgraph.state.finding.outside import Outside
 from taskgraph.state.finding.walk import Among, Refused, Rules, Unkeepable, walk
+from taskgraph.state.objects import environment
 from taskgraph.state.objects.constants import note_constants
 from taskgraph.state.objects.internals import is_foreign_compiled
 from taskgraph.state.objects.kinds import SCRATCH
@@ -216,6 +217,7 @@ class Variables(LoopState):
 
     def _variables(self) -> dict[str, object]:
         hidden = {path: one.kind.content(one) for path, one in libraries.globals.items()}
+        hidden |= {environment.NAME: own} if (own := environment.take()) else {}
         return {path: one.value for path, one in self._slots().items()} | hidden | holdings.variables()
 
     def _find(self, roots: Mapping[str, object]) -> Found:
@@ -235,7 +237,9 @@ class Variables(LoopState):
         return found | self._enclosed.found
 
     def _fingerprint(self, variables: Mapping[str, object], saved: Prints | None = None) -> dict[str, int]:
-        own = {path: one for path, one in variables.items() if path not in libraries.globals}
+        own = {
+            path: one for path, one in variables.items() if path not in libraries.globals and path != environment.NAME
+        }
         return super()._fingerprint(own, saved)
 
     def _look_for_scratch(self) -> None:
@@ -536,6 +540,8 @@ class Variables(LoopState):
                 slot.holder.pop(slot.key, None)
         for path in libraries.globals.keys() & variables.keys():
             libraries.globals[path].kind.fill(libraries.globals[path], variables[path])
+        if environment.NAME in variables:
+            environment.restore(variables[environment.NAME])
         for slot in self._kept or ():
             if slot.parent and slot.path in variables:
                 assign(slot.holder, slot.key, variables[slot.path])

@@ -27,6 +27,7 @@ class When(Enum):
 
     ALWAYS = "From the import of a library on"
     IMPORT = "Outside of a job"
+    FIRST_JOB = "From the first job on"
     GRAPH = "From the task builder of a graph to its last epoch"
     OUTPUTS = "While the files of tasks are watched"
     JOB = "During a job"
@@ -41,6 +42,7 @@ _ROWS: dict[When, Iterable[str]] = {
         "_random.Random.seed", "_random.Random.getstate", "_random.Random.setstate",
         "numpy.random.bit_generator.randbits",
     ),
+    When.FIRST_JOB: ("os._Environ.__setitem__", "os._Environ.__delitem__"),
     When.GRAPH: ("mpi4py.MPI.Comm", "mpi4py.MPI.Intracomm", "mpi4py.MPI.Topocomm"),
     When.OUTPUTS: (
         "concurrent.futures.Future.__init__", "threading.Thread.start", "os.stat", "os.lstat",
