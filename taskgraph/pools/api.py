@@ -151,6 +151,7 @@ def pool(
         read_later=read_later(),
         library_settings=digests_of_libraries() if is_stored else {},
     )
+    program.library_settings |= program.digests_of_setters() if is_stored else {}
     budget = _checked("records_mb", records_mb, integer(0)) << 20
     records = RecordedResults(budget, max(job._config.num_tasks, 2), program.digest_of_result)
     books = Bookkeeper(program, records)

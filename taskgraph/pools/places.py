@@ -6,15 +6,18 @@ These are all variables of the program's modules, and whatever the program sets 
 from __future__ import annotations
 
 import abc
+import ast
 import os
 import re
 import sys
+import warnings
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import lru_cache
+from functools import cache, lru_cache
+from importlib import import_module
 from pathlib import Path
 from types import FunctionType, ModuleType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from taskgraph.core.system.origin import is_of_program, own_work
 from taskgraph.pools.adapters.settings import LIBRARY_SETTINGS
@@ -23,13 +26,25 @@ from taskgraph.pools.parts import has_identity
 from taskgraph.pools.pickling import SCALARS
 from taskgraph.pools.sources import own_modules
 
+if TYPE_CHECKING:
+    from taskgraph.pools.setters import Setter
+
 MISSING = object()
 OF_LIBRARY = "<settings>"
 """The step from a library to its `LibrarySettings`."""
+_CALL = "<call> "
+"""With a dotted name, the step from a library to the values that a call of that name may set."""
+
+_SETTER = re.compile(r"(^|[._])(set|use|enable|disable|register)|config|option|default|context", re.IGNORECASE)
+_OF_RANK = re.compile(r"thread|device|cuda|gpu|distributed|seed|random", re.IGNORECASE)
+"""Each process and each call gets its own settings of these."""
 
 _ASSIGNMENT = re.compile(
     r"""(?m)(?:^|;|\bfor)[ \t]*(\w+)((?:\.\w+)*)(?:\[["'](.+?)["']\])?[ \t]*(?:[-+*/|]?=(?!=)|in\b)"""
 )
+
+_Statement = tuple[str, list[Step], Place | None]
+"""A variable, the steps from there to what is assigned or called, and the place that an import binds it to."""
 
 
 def value_at(place: Place) -> Any:
@@ -37,10 +52,33 @@ def value_at(place: Place) -> Any:
     try:
         value: Any = sys.modules[place[0]]
         for step in place[1:]:
+            if is_call(place):
+                return _setter(value, str(step)).read()
             value = LIBRARY_SETTINGS[place[0]].read(value) if step == OF_LIBRARY else part_of(value, step)
     except Exception:  # a library may compute its attributes
-        return MISSING
+        return {} if is_call(place) else MISSING
     return value
+
+
+def is_call(place: Place) -> bool:
+    """Return whether a place has the values that a call may set, as a dictionary. Assigning one updates them."""
+    return isinstance(place[-1], str) and place[-1].startswith(_CALL)
+
+
+def is_setter(place: Place) -> bool:
+    """Return whether the name of such a call says that it makes settings."""
+    return is_call(place) and bool(_SETTER.search(str(place[-1]).removeprefix(_CALL)))
+
+
+@cache
+def _setter(module: ModuleType, step: str) -> Setter:
+    from taskgraph.pools.setters import Setter  # most programs need no search
+
+    *path, name = step.removeprefix(_CALL).split(".")
+    owner: Any = module
+    for one in path:  # ``from package import module`` has yet to import it
+        owner = getattr(owner, one) if hasattr(owner, one) else import_module(f"{owner.__name__}.{one}")
+    return Setter(module.__name__.partition(".")[0], owner, name, is_named=is_setter((module.__name__, step)))
 
 
 def part_of(owner: Any, step: Step) -> Any:
@@ -58,6 +96,8 @@ def assign(place: Place, value: Any) -> None:
         for name, old in read(owner).items():
             if name in value and value[name] != old:
                 write(owner, name, value[name])
+    elif is_call(place):
+        value and _setter(owner, str(step)).write(value)
     elif value is MISSING:
         owner.pop(step[0]) if isinstance(step, tuple) else delattr(owner, step)
     elif isinstance(step, tuple):
@@ -70,6 +110,8 @@ def label_of(place: Place) -> str:
     """Return a place as the program would write it."""
     if place[-1] == OF_LIBRARY:
         return f"the settings of {place[0]}"
+    if is_call(place):
+        return f"what {place[0]}.{str(place[-1]).removeprefix(_CALL)} has set"
     return "".join(f"[{step[0]!r}]" if isinstance(step, tuple) else f".{step}" for step in place)[1:]
 
 
@@ -118,28 +160,37 @@ def variable_of(value: object, variables: dict[int, Place]) -> Place | None:
 
 
 def assigned_places() -> set[Place]:
-    """Return the places in other modules that the program's source assigns, as in ``mpmath.mp.dps = 50``.
+    """Return the places in other modules that the program's source assigns, as in ``mpmath.mp.dps = 50``, or by calls.
 
     A match in a text or in dead code does no harm, since only the current value of the place counts.
     """
-    found: set[Place] = set()
+    found: set[Place | None] = set()
     variables: dict[int, Place] = {}
     for name, file in {"__main__": getattr(sys.modules["__main__"], "__file__", None), **own_modules()}.items():
-        for root, steps in _assignments_in(file) if file else ():
+        for root, steps, imported in _assignments_in(file) if file else ():
             value: Any = vars(sys.modules[name]).get(root)
-            if type(value) in SCALARS:
-                continue
             start: Place | None
-            if issubclass(type(value), ModuleType):
+            if imported or type(value) in SCALARS:
+                start = imported
+            elif issubclass(type(value), ModuleType):
                 start = (value.__name__,)
-            elif isinstance(value, type):
+            elif isinstance(value, type | FunctionType):
                 start = value.__module__, value.__name__
             else:
                 variables = variables or variables_by_id()
                 start = variable_of(value, variables)
-            if start is not None and start[0] != name and (place := _in_last_module(start[0], [*start[1:], *steps])):
-                found.add(place)
-    return found
+            if start and start[0] != name:
+                rest = [*start[1:], *steps]
+                found.add(_of_call(start[0], rest[:-1]) if rest[-1] == _CALL else _in_last_module(start[0], rest))
+    return {place for place in found if place is not None}
+
+
+def _of_call(module: str, steps: list[Step]) -> Place | None:
+    """Return the place of a call. Of Python and NumPy, only functions such as ``setbufsize`` are searched."""
+    package, name = str(module).partition(".")[0], ".".join(map(str, steps))
+    is_searched = package not in (*sys.stdlib_module_names, "numpy") or name.startswith("set")
+    is_known = package in ("taskgraph", "mpi4py", "matplotlib", "logging", "decimal") or is_of_program(module)
+    return (module, _CALL + name) if is_searched and name and not (is_known or _OF_RANK.search(module + name)) else None
 
 
 def _in_last_module(module: str, steps: list[Step]) -> Place | None:
@@ -151,17 +202,43 @@ def _in_last_module(module: str, steps: list[Step]) -> Place | None:
     return None if is_of_process or package in ("taskgraph", "mpi4py", "__main__") else (module, *steps)
 
 
-def _assignments_in(file: str) -> list[tuple[str, list[Step]]]:
+def _assignments_in(file: str) -> list[_Statement]:
     with own_work(), suppress(OSError):
         return _scan(file, os.stat(file).st_mtime_ns)
     return []
 
 
 @lru_cache(4096)
-def _scan(file: str, version: int) -> list[tuple[str, list[Step]]]:
+def _scan(file: str, version: int) -> list[_Statement]:
     source = Path(file).read_text(encoding="utf-8", errors="replace") if file.endswith(".py") else ""
-    return [
-        (root, [*attributes.split(".")[1:], *([(key,)] if key else [])])
+    found: list[_Statement] = [
+        (root, [*attributes.split(".")[1:], *([(key,)] if key else [])], None)
         for root, attributes, key in set(_ASSIGNMENT.findall(source))
         if attributes or key
     ]
+    with suppress(SyntaxError, ValueError), warnings.catch_warnings(action="ignore"):
+        found += _calls_in(ast.parse(source))
+    return found
+
+
+def _calls_in(tree: ast.AST) -> Iterator[_Statement]:
+    """Yield the calls that may make settings: those with the name of a setter, and those whose result is not used."""
+    imports: dict[str, Place] = {}
+    calls, unused = list[ast.Call](), set[ast.AST]()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            imports |= {one.asname: (one.name,) for one in node.names if one.asname}
+            imports |= {top: (top,) for one in node.names if not one.asname and (top := one.name.partition(".")[0])}
+        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
+            imports |= {one.asname or one.name: (node.module, one.name) for one in node.names}
+        elif isinstance(node, ast.Expr | ast.withitem):
+            unused.add(node.value if isinstance(node, ast.Expr) else node.context_expr)
+        elif isinstance(node, ast.Call):
+            calls.append(node)
+    for call in calls:
+        steps, node = list[Step](), call.func
+        while isinstance(node, ast.Attribute):
+            steps, node = [node.attr, *steps], node.value
+        if isinstance(node, ast.Name) and (call in unused or _SETTER.search(str(steps[-1] if steps else node.id))):
+            start = imports.get(node.id)
+            yield node.id, [*steps, _CALL], None if start and is_of_program(start[0]) else start

@@ -30,7 +30,7 @@ from taskgraph.pools.messages import (
 )
 from taskgraph.pools.pickling import load_result
 from taskgraph.pools.running import has_joblib, without_forks
-from taskgraph.pools.settings import pack_script
+from taskgraph.pools.settings import digests_of_setters, pack_script
 from taskgraph.pools.sources import own_modules
 from taskgraph.pools.traits import names_in
 from taskgraph.state.objects import random_state
@@ -135,6 +135,10 @@ class PoolProgram:
         pickler = KeyPickler(lambda array: 0, own_modules())
         pickler.digest(self.main)
         return pickler
+
+    def digests_of_setters(self) -> dict[str, str]:
+        """Return more `library_settings`: for each package that ``main`` refers to, of what calls have set there."""
+        return digests_of_setters(self._assigned, sorted(names_in(frozenset(self._reach.traits), "package")))
 
     def has_code_of(self, traits: Traits) -> bool:
         """Return False if no function in the traits of an earlier release has the bytecode that it has now."""

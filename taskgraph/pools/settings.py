@@ -150,7 +150,17 @@ def _of_libraries(assigned: Iterable[Place]) -> list[Place]:
 def digests_of_libraries(*, as_released: bool = False) -> dict[str, str]:
     """Return a digest of each setting of a library that may change a result, by its name."""
     found = (place for place in _of_libraries(places.assigned_places()) if place[0] not in WITHOUT_EFFECT)
+    found = (place for place in found if not places.is_call(place))
     return {places.label_of(place): _digest(value_at(place), as_released=as_released).hex() for place in found}
+
+
+def digests_of_setters(assigned: Iterable[Place], packages: Iterable[str]) -> dict[str, str]:
+    """Return the same for what the program's calls of setters have left in some packages, even if there are none."""
+    found = {package: set[str]() for package in packages}
+    for place in filter(places.is_setter, assigned):
+        if (package := place[0].partition(".")[0]) in found:
+            found[package].update(map(repr, value_at(place).items()))
+    return {f"the options of {package}": _digest(sorted(values)).hex() for package, values in found.items()}
 
 
 def pack_script(keep: _Keep, assigned: Collection[Place], needed: Collection[Place]) -> PackedCall:
@@ -214,7 +224,7 @@ class ChildSettings:
             for place in places.places_in(module) if is_own else wanted:
                 self._digests[place] = _digest(value := value_at(place))
                 if not is_own:
-                    self._of_libraries[place] = value if place[-1] == OF_LIBRARY else MISSING
+                    self._of_libraries[place] = value if place[-1] == OF_LIBRARY or places.is_call(place) else MISSING
             if is_own:
                 self._modules.add(module)
         self._variables = {}
@@ -234,6 +244,9 @@ class ChildSettings:
             if (place := waiting.pop()) in seen or (value := value_at(place)) is MISSING:
                 continue
             seen.add(place)
+            if places.is_call(place):  # only the changes of main travel, so that those of the initializer last
+                first = self._of_libraries[place]
+                value = {key: new for key in first | value if (new := value.get(key, ...)) != first.get(key, ...)}
             digest = _digest(value)
             # The script's own change travels too: the script of the worker's rank may have made another.
             is_of_script = place in self._of_script.replaced and place[0] in self._modules
@@ -308,9 +321,9 @@ class _Delivery:
             if (new := self._loaded(setting.content, old)) is not old:
                 for one, value in zip(setting.group or [place], new if setting.group else [new], strict=True):
                     import_module(one[0])
-                    former = value_at(one)
-                    places.assign(one, value)
+                    former = dict.fromkeys(value, ...) | value_at(one) if places.is_call(one) else value_at(one)
                     self.replaced.setdefault(one, former)
+                    places.assign(one, value)
         except Exception as error:
             if setting.is_needed:
                 raise _cannot_send(place) from error

@@ -370,8 +370,52 @@ def prepare():
     global ready
     ready = SETTINGS["rate"] > 1
 """
+KNOBS = """
+import contextlib, contextvars, threading
+FAST, EXACT = object(), object()
+OPTIONS, _mode, _digits, _initialized, _lock = {"join": {"how": "inner"}}, FAST, 3, False, None
+_unit = contextvars.ContextVar("unit", default="m")
+
+class set_options:
+    def __init__(self, **options):
+        self.old = dict(OPTIONS["join"])
+        OPTIONS["join"].update(options)
+    def __enter__(self):
+        pass
+    def __exit__(self, *error):
+        OPTIONS["join"] = self.old
+
+def use(mode):
+    global _mode
+    _mode = mode
+
+def digits(count):
+    global _digits
+    _digits = count
+
+def connect():
+    global _initialized, _lock
+    _initialized, _lock = True, threading.Lock()
+
+@contextlib.contextmanager
+def measured_in(unit):
+    token = _unit.set(unit)
+    yield
+    _unit.reset(token)
+
+def state(_):
+    _initialized or connect()
+    with _lock:
+        return sorted(OPTIONS["join"].items()), _mode is EXACT, _digits, _unit.get()
+"""
 SETS_MODULES = """
 import taskgraph as tg
+import knobs
+from knobs import digits
+knobs.set_options(how="outer")
+former = knobs.use(knobs.EXACT)
+digits(7)
+knobs.connect()
 import decimal, logging, sys, types, joblib, numpy as np, late, model
 from model import SETTINGS
 
@@ -382,11 +426,12 @@ joblib.parallel.DEFAULT_THREAD_BACKEND = "sequential"
 decimal.getcontext().prec = 5
 np.seterr(over="raise")
 np.set_printoptions(precision=2)
+np.setbufsize(4096)
 logging.basicConfig(level="INFO")
 LARGE = np.zeros(1 << 20)
 
 def of_libraries(_):
-    of_numpy = np.geterr()["over"], str(np.ones(1) / 3)
+    of_numpy = np.geterr()["over"], str(np.ones(1) / 3), np.getbufsize()
     return decimal.Decimal(1) / 3, of_numpy, logging.root.level, joblib.parallel.DEFAULT_THREAD_BACKEND
 
 def main(pool):
@@ -395,6 +440,9 @@ def main(pool):
         model.SCALE, SETTINGS["rate"], decimal.getcontext().prec = scale, rate, rate
         model.NET["mode"] = np.full(1, rate)
         results += [*pool.map(model.describe, range(3)), *pool.map(of_libraries, "a")]
+    with knobs.set_options(fill=[0]), knobs.measured_in("km"):
+        results += pool.map(knobs.state, "a")
+    results += pool.map(knobs.state, "a")
     return results, list(pool.map(lambda at: LARGE[at], [0]))
 
 if "plain" in sys.argv:
@@ -409,9 +457,11 @@ tg.pool(lambda pool: list(pool.map(lambda at: LARGE.put(at, 1), [12345])))
 def test_calls_see_what_the_script_and_main_have_set_in_modules_and_may_not_change_a_global_array(mpirun, tmp_path):
     (tmp_path / "model.py").write_text(MODEL)
     (tmp_path / "late.py").write_text("K = 1\n")
+    (site := tmp_path / "site-packages").mkdir()
+    (site / "knobs.py").write_text(KNOBS)
     (script := tmp_path / "sets.py").write_text(SETS_MODULES)
-    done = mpirun.run(script, ranks=2, cwd=tmp_path, timeout_s=150)
-    assert (done.status, done.stdout) == (1, alone(tmp_path, script, "plain").stdout), done
+    done = mpirun.run(script, ranks=2, cwd=tmp_path, env={"PYTHONPATH": str(site)}, timeout_s=150)
+    assert (done.status, done.stdout) == (1, alone(tmp_path, script, "plain", PYTHONPATH=str(site)).stdout), done
     assert "its own copy of the global array LARGE" in done.stderr and "cannot be sent" not in done.stderr, done
 
 

@@ -252,6 +252,21 @@ def test_another_setting_of_a_library_makes_the_records_outdated(run):
     assert again.result[0] == "a0.33333" and "the script has changed the settings of decimal" in again.said
 
 
+def test_so_does_what_a_setter_of_any_library_has_set(run, tmp_path, monkeypatch):
+    write_module("site-packages/gauge.py", "unit = 'm'\ndef set_unit(new):\n    global unit\n    unit = new")
+    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+    monkeypatch.setattr(sys.modules["__main__"], "__file__", "script.py", raising=False)
+
+    def with_line(line):
+        Path("script.py").write_text(source := f"import gauge\n{line}\n" + over("a", "lambda x: work(x) + gauge.unit"))
+        return run(source)
+
+    first, other, same = map(with_line, ["", "gauge.set_unit('km')", "gauge.set_unit('k' + 'm')"])
+    del sys.modules["gauge"]
+    assert (first.result, other.result, same.result, same.computed) == (["am"], ["akm"], ["akm"], "")
+    assert "the script has changed the options of gauge" in other.said
+
+
 SURROUNDED = """
 TABLE = {"rate": 1}
 def solve(item):

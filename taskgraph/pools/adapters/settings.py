@@ -68,6 +68,12 @@ def _of_decimal(module: Any) -> dict[str, Any]:
     return {name: getattr(context, name) for name in names} | {"traps": dict(context.traps)}
 
 
+def _of_locale(locale: Any) -> dict[str, Any]:
+    return {
+        name: locale.setlocale(getattr(locale, name)) for name in ("LC_COLLATE", "LC_MONETARY", "LC_NUMERIC", "LC_TIME")
+    }
+
+
 def _of_logging(module: Any) -> dict[str, Any]:
     """Return what `logging.basicConfig` sets."""
     handlers = []
@@ -100,6 +106,7 @@ _PRINTING = "numpy._core.arrayprint"
 LIBRARY_SETTINGS = {
     "decimal": LibrarySettings(_of_decimal, lambda _, name, value: setattr(decimal.getcontext(), name, value)),
     "jax": LibrarySettings(_of_jax, lambda jax, name, value: jax.config.update(name, value)),
+    "locale": LibrarySettings(_of_locale, lambda one, name, value: one.setlocale(getattr(one, name), value)),
     "logging": LibrarySettings(_of_logging, _set_logging),
     "matplotlib": LibrarySettings(_of_matplotlib, lambda module, name, value: module.rcParams.update({name: value})),
     "numpy": LibrarySettings(lambda np: np.geterr(), lambda np, name, value: np.seterr(**{name: value})),

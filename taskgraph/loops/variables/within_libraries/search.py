@@ -52,6 +52,9 @@ NO_STATE = re.compile(
 If it is wrong, tasks share the variable and a failure does not restore it, as with all that the search misses.
 """
 
+SET_UP = re.compile("init|load|regist|patch|install|start|set_?up", re.IGNORECASE)
+"""Matches the names of flags by which a library records that it has done its one-time setup of the process."""
+
 _KEPT_ELSEWHERE = frozenset({
     "builtins.print", "os.environ", "sys.stdin", "sys.stdout", "sys.stderr", "sys.modules", "sys.meta_path",
     "sys.path_hooks", "sys.path_importer_cache", "warnings.filters", "warnings.showwarning", "tempfile.tempdir",
@@ -101,6 +104,7 @@ class Scope:
     setters: dict[str, re.Pattern[str]] = field(default_factory=dict)
     kept_elsewhere: set[str] = field(default_factory=set)
     only: str | None = None
+    most_functions: int = MOST_FUNCTIONS
 
     def is_array(self, value: object) -> bool:
         """Return whether a value is an array or a tensor."""
@@ -260,7 +264,7 @@ class Search:
         """Visit what a function of a library uses, given the object of a method with its path."""
         module = str(function.__globals__.get("__name__"))
         self._read[package_of(module)] += 1
-        if self._read[package_of(module)] > MOST_FUNCTIONS or module not in sys.modules:
+        if self._read[package_of(module)] > self._scope.most_functions or module not in sys.modules:
             return
         self.codes.add(function.__code__)
         reader = _Reader(use_of(function.__code__), module)
@@ -445,4 +449,10 @@ def _namespaces(owner: Any) -> Iterator[tuple[object, Mapping[str, Any]]]:
 
 def _of_context(variable: ContextVar[Any]) -> Option:
     """Return a context variable as an option. A restarted task has a new context, so nothing has to be deleted."""
-    return Option(partial(variable.get, MISSING), lambda value: value is MISSING or variable.set(value))
+
+    def read() -> object:
+        with suppress(LookupError):  # it has no default
+            return variable.get()
+        return MISSING
+
+    return Option(read, lambda value: value is MISSING or variable.set(value))

@@ -24,36 +24,36 @@ class Attribute:
 
     Attributes
     ----------
-    owner
-        The module, the class or the object.
+    owner, name
+        The module, the class or the object, and the variable's name there.
     first
         Its value when it was found.
     """
 
     def __init__(self, owner: Any, name: str) -> None:
-        self.owner, self._name = owner, name
+        self.owner, self.name = owner, name
         self.first = vars(owner).get(name, MISSING)
 
     def get(self) -> object:
         """Return the value. A module that was imported does not count, nor does a function of taskgraph."""
-        value = vars(self.owner).get(self._name, MISSING)
+        value = vars(self.owner).get(self.name, MISSING)
         is_ours = callable(value) and str(getattr(value, "__module__", "")).startswith(_REPLACEMENTS)
         return self.first if is_ours or is_found_by_name(value) else value
 
     def set(self, value: object) -> None:
         """Assign or delete the variable, without the hooks of its owner."""
         if isinstance(self.owner, type) and value is MISSING:
-            type.__delattr__(self.owner, self._name)
+            type.__delattr__(self.owner, self.name)
         elif isinstance(self.owner, type):
-            type.__setattr__(self.owner, self._name, value)
+            type.__setattr__(self.owner, self.name, value)
         elif value is MISSING:
-            del vars(self.owner)[self._name]
+            del vars(self.owner)[self.name]
         else:
-            vars(self.owner)[self._name] = value
+            vars(self.owner)[self.name] = value
 
     def seen(self) -> Seen | None:
         """Return what tells quickly whether the variable has changed."""
-        return None if isinstance(self.owner, threading.local | dict) else Seen(self.owner, name=self._name)
+        return None if isinstance(self.owner, threading.local | dict) else Seen(self.owner, name=self.name)
 
 
 class Option:

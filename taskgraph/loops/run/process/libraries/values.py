@@ -16,7 +16,6 @@ from __future__ import annotations
 import importlib
 import io
 import os
-import re
 import threading
 import types
 import weakref
@@ -34,15 +33,12 @@ from taskgraph.loops.run.process.libraries.options import known_setters
 from taskgraph.loops.run.process.libraries.statics import StaticValues
 from taskgraph.loops.run.process.private import FirstContent, PrivateValues
 from taskgraph.loops.run.process.walks import reach_data
-from taskgraph.loops.variables.within_libraries.search import Search, SearchResult
+from taskgraph.loops.variables.within_libraries.search import SET_UP, Search, SearchResult
 from taskgraph.loops.variables.within_libraries.variable import KINDS, Attribute, warn_of_shared
 from taskgraph.state.objects.constants import note_constants
 from taskgraph.state.objects.kinds import AS_IT_IS, can_be_pickled
 from taskgraph.state.registry.attributes import is_found_by_name
 from taskgraph.state.registry.kind import Kind
-
-_SET_UP = re.compile("init|load|regist|patch|install|start|set_?up", re.IGNORECASE)
-"""Matches the names of flags by which a library records that it has done its one-time setup of the process."""
 
 
 class LibraryValues:
@@ -164,7 +160,7 @@ def _library_objects_in(objects: Iterable[tuple[str, object, Kind]]) -> Iterator
 def _is_flag(start: FirstContent) -> bool:
     """Return whether a variable is a setup flag: its value is True, and its name suggests a one-time setup."""
     is_true = isinstance(start.value, Attribute) and start.value.get() is True
-    return is_true and bool(_SET_UP.search(start.path.rpartition(".")[2]))
+    return is_true and bool(SET_UP.search(start.path.rpartition(".")[2]))
 
 
 def _can_be_copied(content: object, private: PrivateValues) -> bool:
