@@ -97,7 +97,8 @@ def assign(place: Place, value: Any) -> None:
             if name in value and value[name] != old:
                 write(owner, name, value[name])
     elif is_call(place):
-        value and _setter(owner, str(step)).write(value)
+        if value:  # or the library may lack the function
+            _setter(owner, str(step)).write(value)
     elif value is MISSING:
         owner.pop(step[0]) if isinstance(step, tuple) else delattr(owner, step)
     elif isinstance(step, tuple):

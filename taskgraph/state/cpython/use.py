@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dis
 import types
+from collections import defaultdict
 from collections.abc import Iterable
 from functools import lru_cache
 from itertools import pairwise
@@ -120,3 +121,15 @@ def access_to(name: str, functions: Iterable[types.CodeType]) -> Access:
 def _start_of(instruction: dis.Instruction) -> tuple[int | None, int] | None:
     at = instruction.positions
     return None if at is None or at.col_offset is None else (at.lineno, at.col_offset)
+
+
+def names_by_line(code: types.CodeType) -> dict[int | None, list[str]]:
+    """Return the names of the statement that each line of a module's code belongs to, apart from those of imports."""
+    found: dict[int | None, list[str]] = defaultdict(list)
+    names: list[str] = []
+    for one in dis.get_instructions(code):
+        names += [one.argval] if one.opcode in dis.hasname and not one.opname.startswith("IMPORT") else []
+        found[one.positions and one.positions.lineno] += names
+        if one.opname.startswith(("STORE_", "DELETE_", "POP_")):
+            names = []
+    return found

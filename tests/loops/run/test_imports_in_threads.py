@@ -9,7 +9,7 @@ import pytest
 
 LIBRARY = {
     "tally/__init__.py": """
-        calls, seen, formats = 0, [], {}
+        calls, seen, formats, backend = 0, [], {}, "none"
 
         def count():
             global calls
@@ -23,6 +23,10 @@ LIBRARY = {
         def register(name):
             formats[name] = True
 
+        def use(name):
+            global backend
+            backend = name
+
         def read(name):
             if not name:
                 register("raw")
@@ -32,6 +36,10 @@ LIBRARY = {
     "unrelated.py": "import gates\ngates.began.set()\nassert gates.may_end.wait(30)",
     "tally/plugin.py": "import tally, unrelated\ntally.register('png')",
     "addon.py": "import unrelated\nfrom tally import register\nregister('png')",
+    "tally/reader.py": "import tally\nsize = len(tally.seen)\nimport unrelated\ntally.register('png')",
+    "tally/alias.py": "from tally import formats as table\nimport unrelated\ntable.update(\n    png=True,\n)",
+    "tally/fast.py": "import tally, unrelated\ntally.use('fast')",
+    "tally/counting.py": "import tally, unrelated\ntally.count()",
     "tally-1.0.dist-info/RECORD": "",
 }
 
@@ -125,6 +133,28 @@ OF_THE_PROGRAM = """
         print(error)
 """
 
+EACH_TASK_IMPORTS = """
+    import importlib, sys
+    from concurrent.futures import ThreadPoolExecutor
+    import gates, tally
+    import taskgraph as tg
+
+    def main(comm, modules):
+        tally.register(f"of {comm.rank}"), tally.use(f"of {comm.rank}"), tally.count()
+        for step in comm.steps(3):
+            comm.rank and tally.count()
+            with ThreadPoolExecutor(1) as pool:
+                list(pool.map(importlib.import_module, modules * (step == 1)))
+            comm.barrier()
+        return comm.gather((list(tally.formats), tally.backend))
+
+    gates.may_end.set()
+    try:
+        print(tg.run(main, args=(sys.argv[1:],), tasks=2, rehearse=1))
+    except tg.UsageError as error:
+        print(error)
+"""
+
 WITH_NEW_LOGGERS = """
     import logging, sys, threading, time
     import taskgraph as tg
@@ -176,10 +206,20 @@ def output_of(tmp_path):
         "loader tally.plugin count 0",
         "loader tally.plugin append 2",
         "loader addon append 2",
+        "loader tally.reader append 0",
     ],
 )
 def test_the_state_of_a_library_stays_with_its_task_and_a_plugin_serves_all(output_of, case):
     assert output_of(COUNTS_DURING_AN_IMPORT, *case.split()) == "[(4, True), (4, True)]"
+
+
+def test_each_task_gets_what_an_import_adds_to_its_table_or_assigns(output_of):
+    expected = [([f"of {rank}", "png"], "fast") for rank in range(2)]
+    assert output_of(EACH_TASK_IMPORTS, "tally.alias", "tally.fast") == str(expected)
+
+
+def test_an_effect_that_cannot_be_repeated_ends_the_job(output_of):
+    assert "tally.calls. Python runs a module only once" in output_of(EACH_TASK_IMPORTS, "tally.counting")
 
 
 @pytest.mark.essential

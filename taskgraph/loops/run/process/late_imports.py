@@ -8,7 +8,8 @@ Each task also expects its own `comm` in a module that has ``from parallel impor
 how such statements are repeated.
 
 An import in another thread overlaps with the running task, so not all that changes meanwhile is an effect of the
-import. The engine's own threads import nothing for a task, and record nothing.
+import. Within libraries, `ImportTrace` tells which changes are. The engine's own threads import nothing for a task, and
+record nothing.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import threading
 import types
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from importlib.util import resolve_name
 from typing import Any, TypeVar
@@ -102,6 +103,7 @@ class LateImports:
         # the slow step of recording all contents.
         self._tried: set[str] = set()
         self._effects: dict[str, _Effects] = {}
+        self._of_libraries: set[str] = set()  # the libraries among these modules
         self._done: dict[TaskId | None, set[str]] = defaultdict(set)  # the modules whose effects a task has
         self._imports: dict[str, list[str | ImportedName]] = defaultdict(list)  # what each module imports, in order
         self._has_imported: dict[TaskId | None, set[str]] = defaultdict(set)
@@ -151,7 +153,9 @@ class LateImports:
         def import_(*arguments: Any, **keywords: Any) -> T:
             if getattr(self._of_thread, "imports", False):  # a nested import: the outermost one records the effects
                 found = function(*arguments, **keywords)
-                self._of_thread.nested.update(arguments[:1])
+                for name in named(*arguments, **keywords) if self._of_libraries else ():
+                    if name in self._of_libraries:
+                        self._repeat_effects(name)
                 frame = sys._getframe(1)
                 is_module = frame.f_code.co_name == "<module>"
                 if self.repeats_names and is_module and is_of_program(frame.f_globals.get("__name__")):
@@ -164,12 +168,15 @@ class LateImports:
             if not takes_turns and threading.current_thread().name.startswith("taskgraph-"):
                 return function(*arguments, **keywords)
             names, number = named(*arguments, **keywords), len(sys.modules)
-            self._of_thread.imports, self._of_thread.nested = True, set()
+            self._of_thread.imports = True
             before = None
             try:
                 if any(_may_be_new(name) and name not in self._tried for name in names):
                     before = self._private.contents()
-                with self._without_comm() if before is not None and self.repeats_names else nullcontext():
+                with (
+                    self._without_comm() if before is not None and self.repeats_names else nullcontext(),
+                    nullcontext() if before is None or takes_turns else self._traced(names),
+                ):
                     return function(*arguments, **keywords)
             finally:
                 try:
@@ -184,6 +191,22 @@ class LateImports:
                     self._repeat_imports(name)
 
         return import_
+
+    def _traced(self, names: Iterable[str]) -> AbstractContextManager[None]:
+        """Record the effects that importing `names` in this thread has on the private variables of libraries."""
+        modules, changes = list(filter(_may_be_new, names)), dict[str, tuple[Any, Any]]()
+
+        def note(frame: types.FrameType | None, path: str, before: Any, after: Any) -> None:
+            changes[path] = changes.get(path, [before])[0], after
+            while frame is not None:
+                modules.extend([frame.f_globals.get("__name__", "")] if frame.f_code.co_name == "<module>" else [])
+                frame = frame.f_back
+            self._of_libraries.update(found := {one for one in modules if not is_of_program(one)})
+            self._effects |= dict.fromkeys(found, _Effects(sorted(found), changes, is_doubtful=False))
+            for of_tasks in self._done, self._has_imported:
+                of_tasks[self._private.runs] |= found
+
+        return self._libraries.traced(note)
 
     def _is_unrecorded(self, name: str) -> bool:
         """Return whether `name` is a library that was loaded without a record, as by a thread of the engine."""
@@ -292,8 +315,7 @@ class LateImports:
         self.after_import()
         own = [name for name in new if is_of_program(name)]
         effects = self._private.changed_since(before)
-        tables = effects if takes_turns else self._libraries.set_up_by([*new, *self._of_thread.nested], effects, before)
-        self._libraries.add_imported(new, tables)
+        self._libraries.add_imported(new, effects if takes_turns else ())
         if not own:
             return
         of_program = () if takes_turns else self._private.of_program()
@@ -322,6 +344,12 @@ class LateImports:
                 f"task may have changed them. {_ONCE}: import it at the top of the script, or in the function's own "
                 "thread"
             )
+        for path, change in effects.changes.items() if name in self._of_libraries else ():
+            if not self._private.can_repeat(path, *change):
+                raise UsageError(
+                    f"both a task and the import of {name} in another thread have changed {path}. {_ONCE}: import it "
+                    "at the top of the script"
+                )
         self._enter(effects)
         for path, (before, after) in effects.changes.items():
             self._private.repeat(path, before, after)

@@ -261,6 +261,17 @@ class PrivateValues:
         start = self._start_of(self.objects[path])
         return start and start.kind.content(start.value)
 
+    def differs(self, path: str, content: Any) -> bool:
+        """Return whether the object at `path` is private, and has another content now."""
+        start = self._start_of(self.objects[path])
+        return start is not None and not is_same(start.kind.content(start.value), content, start.kind.levels)
+
+    def is_untouched(self, path: str, content: Any) -> bool:
+        """Return whether `content` is the initial one of the object at `path`, and no waiting task has another."""
+        start = self._start_of(self.objects[path])
+        is_first = start is not None and is_same(content, start.content, start.kind.levels)
+        return is_first and not any(path in contents for contents in list(self._of_tasks.values()))
+
     def variables_at_start(self, module: object) -> Mapping[str, Any] | None:
         """Return the variables that `module` had when the job began, or None if the module is not private."""
         start = self._start_of(module)
@@ -331,6 +342,15 @@ class PrivateValues:
             return
         now = start.kind.content(start.value)
         start.kind.fill(start.value, after if is_same(now, before, start.kind.levels) else _merged(now, before, after))
+
+    def can_repeat(self, path: str, before: Any, after: Any) -> bool:
+        """Return whether `repeat` is surely right. A number may have been counted up, and not all contents merge."""
+        if not self.differs(path, before):
+            return True
+        if isinstance(now := self.content_of(path), dict):
+            numbers = (name for name, one in after.items() if type(one) in (int, float) and one is not before.get(name))
+            return all(now.get(name) is before.get(name) for name in numbers)
+        return _merged(now, before, after) is not after
 
     def start_again(self, task: TaskId) -> None:
         """Discard the contents of `task`, so that it finds the initial contents when it next runs."""

@@ -4,7 +4,7 @@
 variables that a library's own functions change turn out to belong to the process. All tasks share them from then on:
 
 Rule 1: a variable is shared if an import changes it, as with a table of file formats. Python imports a module only once
-for all tasks. See `LibraryValues.set_up_by` for an import in another thread.
+for all tasks. See `LibraryValues.traced` for an import in another thread.
 
 Rule 2: a variable is shared if its new value cannot be pickled, as with a connection. The user gets a warning. The
 setup flags of the same module, such as ``_initialized``, become shared too, so that they stay consistent with the
@@ -19,8 +19,8 @@ import os
 import threading
 import types
 import weakref
-from collections.abc import Collection, Container, Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, suppress
 from typing import Any
 
 import cloudpickle
@@ -29,6 +29,7 @@ import numpy as np
 from taskgraph._native.state.objects import checksum_of_atoms
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.loops.run.hints import hints
+from taskgraph.loops.run.process.libraries.import_trace import ImportTrace
 from taskgraph.loops.run.process.libraries.options import known_setters
 from taskgraph.loops.run.process.libraries.statics import StaticValues
 from taskgraph.loops.run.process.private import FirstContent, PrivateValues
@@ -50,6 +51,7 @@ class LibraryValues:
         self._search = Search(private, hints, known_setters)
         # For each path, the library module whose functions change it. Paths that the program assigns are absent.
         self._homes: dict[str, str] = {}
+        self._paths: list[str] = []
         self._examined: set[str] = set()
         # Static variables are added before `begin_program`, so that they are not compared between the processes. Any
         # pointers in them would differ.
@@ -76,16 +78,21 @@ class LibraryValues:
         self._statics.begin()
         self._statics.add_loaded()
 
-    def set_up_by(self, modules: Iterable[str], changed: Iterable[str], changed_before: Container[str]) -> list[str]:
-        """Return the paths to which rule 1 applies, among those that `changed` while another thread imported `modules`.
+    def traced(self, on_change: Callable[[types.FrameType, str, Any, Any], None]) -> AbstractContextManager[None]:
+        """Apply rule 1 to an import in this thread, which runs beside the tasks, if it adds to an untouched table.
 
-        The running task may have made any of these changes, and its state must not become shared. So a variable counts
-        only if it is a container in the package of one of `modules`, and the task has not changed it before.
+        Other variables have state of a task, or may get some. They stay private, and `on_change` gets their changes.
         """
-        packages = {name.partition(".")[0] for name in modules}
-        fresh = [path for path in changed if path in self._homes and path not in changed_before]
-        tables = [path for path in fresh if isinstance(self._private.objects[path], Collection)]
-        return [path for path in tables if self._homes[path].partition(".")[0] in packages]
+
+        def changed(frame: types.FrameType, path: str, before: Any, after: Any) -> None:
+            is_table = path in self._homes and isinstance(self._private.objects[path], Collection)
+            if is_table and self._private.is_untouched(path, before):
+                self._private.leave_to_process([path])
+            else:
+                on_change(frame, path, before, after)
+
+        homes = {path: self._homes.get(path, path.rpartition(".")[0]) for path in list(self._paths)}
+        return ImportTrace(self._private, homes, changed).of_this_thread()
 
     @property
     def loaded(self) -> tuple[str, ...]:
@@ -116,6 +123,7 @@ class LibraryValues:
             objects = [(path, value, kind)] if kind else list(reach_data({path: value}, self._private))
             self._private.add(objects)
             added += objects
+            self._paths += (one for one, value, _ in objects if self._private.objects.get(one) is value)
             if home is not None:
                 self._homes.update((one, home) for one, *_ in objects)
         self._private.add(_library_objects_in(added))
