@@ -70,6 +70,13 @@ def is_setter(place: Place) -> bool:
     return is_call(place) and bool(_SETTER.search(str(place[-1]).removeprefix(_CALL)))
 
 
+def has_got_handle(place: Place) -> bool:
+    """Return whether a setter has kept an object from a variable of the script that cannot be sent."""
+    if not (is_setter(place) and value_at(place)):
+        return False
+    return _setter(sys.modules[place[0]], str(place[-1])).holds_handle(vars(sys.modules["__main__"]).values())
+
+
 @cache
 def _setter(module: ModuleType, step: str) -> Setter:
     from taskgraph.pools.setters import Setter  # most programs need no search
@@ -112,7 +119,7 @@ def label_of(place: Place) -> str:
     if place[-1] == OF_LIBRARY:
         return f"the settings of {place[0]}"
     if is_call(place):
-        return f"what {place[0]}.{str(place[-1]).removeprefix(_CALL)} has set"
+        return f"a variable behind {place[0]}.{str(place[-1]).removeprefix(_CALL)}"
     return "".join(f"[{step[0]!r}]" if isinstance(step, tuple) else f".{step}" for step in place)[1:]
 
 
@@ -217,7 +224,7 @@ def _scan(file: str, version: int) -> list[_Statement]:
         for root, attributes, key in set(_ASSIGNMENT.findall(source))
         if attributes or key
     ]
-    with suppress(SyntaxError, ValueError), warnings.catch_warnings(action="ignore"):
+    with suppress(SyntaxError, ValueError, RecursionError), warnings.catch_warnings(action="ignore"):
         found += _calls_in(ast.parse(source))
     return found
 

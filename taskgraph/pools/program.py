@@ -99,7 +99,9 @@ class PoolProgram:
         aliases = {
             name: places.variable_of(one, variables) for (module, name), one in read.items() if module == "__main__"
         }
-        needed = frozenset[Place](self._assigned & read.keys() if self.initializer is None else ())
+        used = self._assigned & read.keys()
+        of_calls = (one for one in self._assigned if one[0].partition(".")[0] in self._packages)
+        needed = frozenset[Place]([*used, *filter(places.has_got_handle, of_calls)] if self.initializer is None else ())
         return MainSetup(
             argv=sys.argv,
             blob_directory=blobs.directory,
@@ -138,7 +140,11 @@ class PoolProgram:
 
     def digests_of_setters(self) -> dict[str, str]:
         """Return more `library_settings`: for each package that ``main`` refers to, of what calls have set there."""
-        return digests_of_setters(self._assigned, sorted(names_in(frozenset(self._reach.traits), "package")))
+        return digests_of_setters(self._assigned, self._packages)
+
+    @cached_property
+    def _packages(self) -> list[str]:
+        return sorted(names_in(frozenset(self._reach.traits), "package"))
 
     def has_code_of(self, traits: Traits) -> bool:
         """Return False if no function in the traits of an earlier release has the bytecode that it has now."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import io
 import pickle
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
 from types import FunctionType
@@ -28,14 +28,15 @@ from taskgraph.loops.variables.within_libraries.variable import (
     guessed,
 )
 from taskgraph.pools.keys import KeyPickler
-from taskgraph.pools.parts import has_identity, own_attributes
+from taskgraph.pools.parts import has_identity
 from taskgraph.pools.pickling import SCALARS, digest_of_array
 from taskgraph.state.objects.random_state import GENERATOR_TYPES
+from taskgraph.state.registry.attributes import attributes_of
 
 Key = tuple[Any, ...]
 """The path of a variable, and the keys that lead into it."""
 
-_MOST_ITEMS, _DEEPEST = 1000, 6
+_MOST_ITEMS, _DEEPEST, _MOST_RECORDED_BYTES = 1000, 6, 2000
 _FUNCTIONS_OF_SETTER, _FUNCTIONS_OF_OTHERS = 60, 8
 """How many functions are read. What another call than a setter changes deep in its library is its bookkeeping."""
 
@@ -50,7 +51,8 @@ class _Copy:
         return type(other) is _Copy and self.digest == other.digest
 
     def __repr__(self) -> str:
-        return self.digest.hex()
+        """Stand for the value in the records. A large object is likely to have parts that differ from run to run."""
+        return self.digest.hex() if len(self.pickled or b"") < _MOST_RECORDED_BYTES else "large"
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _Copy, (self.digest, self.pickled)
@@ -66,8 +68,8 @@ class Setter:
         found = Search((), scope, dict).from_program({compile(f"owner.{name}, called", "", "eval"): names}, {})
         found.sort(key=lambda one: type(one.value) is Attribute)  # it stands for the container that it holds
         self._variables = {one.path: one.value for one in found if not isinstance(one.value, GENERATOR_TYPES)}
-        if package in (*sys.stdlib_module_names, "numpy") and (option := guessed(owner, name)):
-            self._variables[name] = option
+        if package in (*sys.stdlib_module_names, "numpy") or not isinstance(names["called"], FunctionType | type):
+            self._variables |= {name: option} if (option := guessed(owner, name) or _by_keywords(owner, name)) else {}
         self._copies: dict[Key, _Copy] = {}
 
     def read(self) -> dict[Key, object]:
@@ -90,10 +92,16 @@ class Setter:
         flags = [key for key, one in new.items() if one is True and len(key) == 1 and _is_flag(key[0])]
         handles = [key for key, one in new.items() if type(one) is _Copy and not one.pickled and one.value is MISSING]
         if self._is_named or not (flags or handles):
-            for key in (key for key in new if key not in flags + handles):
+            within = tuple(f"{'.'.join(map(str, key))}." for key in handles)
+            for key in (key for key in new if key not in flags + handles and not f"{key[0]}.".startswith(within)):
                 _assign(self._variables[key[0]], key[1:], _loaded(new[key]))
             if handles:
                 raise TypeError(f"{handles[0][0]} cannot be pickled")
+
+    def holds_handle(self, among: Iterable[object]) -> bool:
+        """Return whether one of some objects is among the values, and cannot be sent."""
+        handles = {id(one.value) for one in self.read().values() if type(one) is _Copy and not one.pickled}
+        return not handles.isdisjoint(map(id, among))
 
     def _copy(self, key: Key, value: object) -> _Copy:
         last = self._copies.get(key)
@@ -135,6 +143,14 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return super().reducer_override(value)
 
 
+def _by_keywords(owner: object, name: str) -> Option | None:
+    """Return the option of a pair of functions such as ``seterr(**modes)`` and ``geterr()``."""
+    with suppress(Exception):
+        if name.startswith("set") and type((read := getattr(owner, f"get{name[3:]}"))()) is dict:
+            return Option(read, lambda modes: getattr(owner, name)(**modes))
+    return None
+
+
 def _is_flag(path: str) -> bool:
     return bool(SET_UP.search(path.rpartition(".")[2]))
 
@@ -154,7 +170,7 @@ def _entries(key: Key, variable: Any) -> Iterator[tuple[Key, object]]:
 
 
 def _table_of(variable: Any) -> Any:
-    return variable if isinstance(variable, dict) else own_attributes(variable)
+    return variable if isinstance(variable, dict) else attributes_of(variable)
 
 
 def _assign(variable: Any, steps: Key, value: Any) -> None:
@@ -168,13 +184,15 @@ def _assign(variable: Any, steps: Key, value: Any) -> None:
         (variable.extend if type(variable) is list else variable.update)(value)
     elif steps[1:]:
         table = vars(variable.owner) if type(variable) is AnyAttributes else _table_of(variable)
-        if type(table.get(steps[0])) is not dict:
-            _assign(variable, steps[:1], {})
-        _assign(table[steps[0]], steps[1:], value)
+        if type(inner := table.get(steps[0])) is not dict:
+            _assign(variable, steps[:1], inner := {})
+        _assign(inner, steps[1:], value)
     elif isinstance(variable, dict):
         variable.pop(steps[0], None) if value is MISSING else variable.__setitem__(steps[0], value)
+    elif type(variable) is AnyAttributes:
+        Attribute(variable.owner, steps[0]).set(value)
     else:
-        Attribute(variable.owner if type(variable) is AnyAttributes else variable, steps[0]).set(value)
+        object.__delattr__(variable, steps[0]) if value is MISSING else object.__setattr__(variable, steps[0], value)
 
 
 def _loaded(value: Any) -> Any:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import importlib
 import os
+import pickle
 import signal
 import subprocess
 import sys
@@ -13,6 +15,7 @@ import pytest
 from joblib import Parallel, delayed
 
 import taskgraph as tg
+from taskgraph.pools import places
 from taskgraph.testing import mpirun as launching
 from tests.helpers.pooled import WORKLOADS, alone, assert_resumes_on_more_ranks, assert_survives_kills, reuse_in
 
@@ -463,6 +466,22 @@ def test_calls_see_what_the_script_and_main_have_set_in_modules_and_may_not_chan
     done = mpirun.run(script, ranks=2, cwd=tmp_path, env={"PYTHONPATH": str(site)}, timeout_s=150)
     assert (done.status, done.stdout) == (1, alone(tmp_path, script, "plain", PYTHONPATH=str(site)).stdout), done
     assert "its own copy of the global array LARGE" in done.stderr and "cannot be sent" not in done.stderr, done
+
+
+def test_a_setter_that_has_got_a_handle_of_the_script_says_so(tmp_path, monkeypatch):
+    (site := tmp_path / "site-packages").mkdir()
+    (site / "knobs.py").write_text(KNOBS)
+    monkeypatch.syspath_prepend(site)
+    knobs, place = importlib.import_module("knobs"), ("knobs", "<call> use")
+    monkeypatch.setattr(sys.modules["__main__"], "output", sys.stderr, raising=False)
+    assert not places.has_got_handle(place)
+    knobs.use(sys.stderr)
+    sent = pickle.loads(pickle.dumps(places.value_at(place)))
+    assert places.has_got_handle(place)
+    knobs.use(None)
+    with pytest.raises(TypeError, match=r"knobs\._mode cannot be pickled"):
+        places.assign(place, sent)
+    del sys.modules["knobs"]
 
 
 @pytest.mark.soak
