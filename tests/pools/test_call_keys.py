@@ -126,6 +126,7 @@ def test_a_module_is_parsed_again_only_after_an_edit(monkeypatch, tmp_path):
     with mock.patch("ast.parse", wraps=ast.parse) as parse:
         assert (compare(sources)[1], parse.call_count) == ([], 0)
         path.write_text("RATE = 0.375\n")
+        parse.reset_mock()  # the first file that a process empties makes it read its script
         assert (compare(sources)[1], parse.call_count) == (["pool_helper was edited"], 1)
 
 
