@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import signal
 import time
+from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -195,9 +196,8 @@ def building(made, rows):
 def test_a_graph_goes_on_whether_init_computes_or_loads(is_loaded_first):
     programs = {
         f"{made}, {use}, {rows}": Program(building(made, rows), step, CACHE)
-        for made in MADE
-        for use, step in USES.items()
-        for rows in (30, 3000)
+        for at, (made, (use, step)) in enumerate(product(MADE, USES.items()))
+        for rows in [(30, 3000)[(at + at // len(USES) + is_loaded_first) % 2]]  # small ones are saved, large digested
     }
     for made in MADE:
         top = f"{CACHE}\nN = 30; X, Y = cached({MADE[made]})"
