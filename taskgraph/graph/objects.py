@@ -147,10 +147,10 @@ class ObjectState(LoopState):
 
     def apply(self, saved: SavedState) -> None:
         """Fill the objects in place."""
-        for _, value, cls in self._types:
-            if type(value) is not cls:
+        for path, cls in self._types.items():
+            if type(value := self._found[path][0]) is not cls:
                 value.__class__ = cls
-        self._hooks.reset()
+        self._hooks.reset(self._tensors())
         self._dropped.clear()
         super().apply(saved)
 
@@ -172,9 +172,6 @@ class ObjectState(LoopState):
 
     def _named_frames(self) -> Iterator[tuple[str, FrameType]]:
         return iter(())
-
-    def _release_unreferenced_arrays(self) -> None:
-        """Keep all arrays: the snapshot of an earlier boundary may still refer to one that the task has dropped."""
 
     # The settings of the thread and what libraries hold belong to the process, not to one of its tasks. The start
     # is stored in place of the settings.

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import cast
+from typing import Any, cast
 
 import numpy as np
 
@@ -22,6 +22,7 @@ from taskgraph.graph.random_streams import call_apart, call_seeded, seed_of
 from taskgraph.graph.wording import explained
 from taskgraph.ids import Epoch, ReplicatedId, TaskId
 from taskgraph.state.finding.entries import Missing, assign
+from taskgraph.state.objects import finalizers
 from taskgraph.state.objects.kinds import is_data
 from taskgraph.state.registry.attributes import ATOMS, attributes_of
 from taskgraph.state.registry.gaps import Gap
@@ -34,9 +35,22 @@ from taskgraph.state.saving.snapshot import SavedState
 class _Replaceable(ObjectState):
     """The state of one name, to which an update may assign another object."""
 
+    _first_finalizer: int
+
     def __init__(self, name: str, value: object) -> None:
         super().__init__(NO_TASK, None, {name: value})
-        self.variables = self._objects
+        self.variables, self._num_built = self._objects, len(self.found)
+        self._first_finalizer, self.keep = finalizers.next_number(), self._references.keep
+
+    def _namespaces(self) -> list[dict[str, Any]]:
+        return [self._objects]
+
+    @property
+    def can_roll_back(self) -> bool:
+        """Whether all that `build` has made is still there, and a restore would run no finalizer."""
+        classes = self._pickled.union(self._types.values())
+        has_finalizers = any(map(finalizers.is_defined_by, classes)) or finalizers.pending_since(self._first_finalizer)
+        return len(self.found) == self._num_built and not has_finalizers and super().can_roll_back
 
     def apply(self, saved: SavedState) -> None:
         super().apply(saved)
@@ -127,6 +141,12 @@ class ReplicatedObject(ReplicatedState):
             (task, name, at) for name, value in attributes for at, root in roots if value is root
         ]
 
+    def note_held(self, values: Iterable[object]) -> None:
+        """Note the objects that a task's own state refers to. Those within this one must keep their paths."""
+        for value in values:
+            if not self.has(value):
+                self._state.keep(value)
+
     def _replace(self, value: object) -> None:
         self.value = self._state.variables[self.id.name] = value
         roots = self._roots()
@@ -142,6 +162,11 @@ class ReplicatedObject(ReplicatedState):
         if has_rng:
             function = partial(function, rng=np.random.default_rng(seed_of(key)))
         return partial(call_seeded, key, function) if self.is_seeded else function
+
+    def let_go(self) -> None:
+        """Let the objects that the next update drops die at once, unless `discard` needs them."""
+        if self._as_built is None:
+            self._state.let_go()
 
     def updated(self, result: object) -> None:
         """Take what an update has returned."""

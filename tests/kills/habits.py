@@ -2,6 +2,7 @@
 
 import collections
 import functools
+import weakref
 
 import numpy as np
 
@@ -101,7 +102,52 @@ class GlobalGenerators:
         return int(1000 * of_numpy.standard_normal()) + int(1000 * of_python.gauss(0, 1))
 
 
+class Mortal:
+    def __init__(self, ends, number):
+        self.ends, self.number = ends, number
+
+    def __del__(self):
+        self.ends.append(self.number)
+
+
+class Mortals:
+    """Objects that end when they are dropped, as weak containers and finalizers see."""
+
+    def __init__(self, task):
+        self.ends = []
+        self.herds = {"a": [Mortal(self.ends, task + n) for n in range(6)], "b": [Mortal(self.ends, -1)]}
+        self.known = weakref.WeakSet(one for herd in self.herds.values() for one in herd)
+
+    def advance(self, seen, epoch, generators):
+        self.herds["a"], self.herds["b"] = self.herds["b"], self.herds["a"]
+        self.herds["a"] = [*self.herds["a"][1 + seen % 2 :], new := Mortal(self.ends, seen % 100)]
+        self.known.add(new)
+        weakref.finalize(new, self.ends.append, epoch).atexit = False
+        return sum(one.number for one in self.known) + sum(self.ends) + 1000 * len(self.ends)
+
+
+class Population:
+    """Many small objects, of which all change from some epoch on, and one is shared."""
+
+    class Agent:
+        def __init__(self, number):
+            self.number, self.wealth, self.friends = number, 1.0, [number + 1]
+
+    def __init__(self, task):
+        self.agents = [self.Agent(task + n) for n in range(1100)]
+        self.chosen = None
+
+    def advance(self, seen, epoch, generators):
+        for agent in self.agents if epoch >= LATE else ():
+            agent.wealth += agent.number % 3
+        last, self.chosen = self.chosen, self.agents[seen % 1100]
+        return int(last.wealth + last.friends[0]) if last else 0
+
+
 HABITS = {
     cls.__name__: cls
-    for cls in (Rebinding, SwappedBuffers, Containers, Constants, LateAttributes, OwnGenerators, GlobalGenerators)
-}
+    for cls in (
+        Rebinding, SwappedBuffers, Containers, Constants, LateAttributes, OwnGenerators, GlobalGenerators, Mortals,
+        Population,
+    )
+}  # fmt: skip

@@ -2,6 +2,8 @@
 
 from libc.stdint cimport uint64_t
 
+from taskgraph._native.state.references cimport References
+
 cdef class Stream
 
 cdef class Switch:
@@ -17,6 +19,7 @@ cdef class Stream:
     cdef readonly list states
     cdef readonly uint64_t calls
     cdef public bint has_moved
+    cdef public References references
     cdef object spare
     cdef object __weakref__
 

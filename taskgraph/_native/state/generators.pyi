@@ -2,6 +2,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, TypeVar, final
 
+from taskgraph._native.state.references import References
+
 __pyx_capi__: dict[str, object]
 
 _Result = TypeVar("_Result")
@@ -27,6 +29,7 @@ class Switch:
 @final
 class Stream:
     has_moved: bool
+    references: References | None
     def __init__(self, switch: Switch) -> None: ...
     @property
     def switch(self) -> Switch: ...

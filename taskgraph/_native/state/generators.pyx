@@ -81,6 +81,8 @@ cdef class Stream:
         Set when `store` finds a change.
     calls : int
         Changes whenever code of this stream's task runs.
+    references : References
+        Those to the task's objects, which let go before its code runs.
     """
 
     def __init__(self, Switch switch not None):
@@ -113,14 +115,17 @@ cdef class Stream:
         """Call a function with this stream that runs no code of its task, and so changes none of its objects."""
         global turn
         cdef uint64_t before = turn
+        references, self.references = self.references, None
         try:
             return self.call(function)
         finally:
-            turn, self.calls = before, self.calls - 1
+            turn, self.calls, self.references = before, self.calls - 1, references
 
     def call_apart(self, function, *arguments):
         """Call code of this stream's task with the idle stream."""
         try:
+            if self.references is not None:
+                self.references.let_go()
             return self.switch.idle.call(function, *arguments)
         finally:
             self.calls += 1
@@ -133,6 +138,8 @@ cdef class Stream:
         return not self.has_moved
 
     cdef int enter(self) except -1:
+        if self.references is not None and self.references.is_held:
+            self.references.let_go()
         if self.switch.lock is not None:
             self.switch.lock.acquire()
         self.switch.depth += 1

@@ -3,29 +3,26 @@
 cimport cython
 cimport numpy as cnp
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
-from cpython.dict cimport PyDict_Next, PyDict_Size
 from cpython.list cimport PyList_GET_ITEM, PyList_GET_SIZE
 from cpython.long cimport PyLong_AsLongLongAndOverflow
-from cpython.object cimport PyObject, PyObject_GenericGetAttr
-from cpython.tuple cimport PyTuple_GET_ITEM, PyTuple_GET_SIZE
+from cpython.object cimport PyObject
 from libc.stdint cimport uint64_t
-from libc.string cimport memcmp, memcpy
+from libc.string cimport memcpy
 
 from taskgraph._native.memory.blockhash cimport hash_bytes
+from taskgraph._native.state.instances cimport Inline, own_attributes, read_inline
 
 import weakref
-from collections import OrderedDict
+from copyreg import __newobj__
 from functools import partial
-from itertools import count
+
+from taskgraph._native.state.instances import fill_instance
 
 cdef extern from "Python.h":
     Py_ssize_t PyUnicode_GET_LENGTH(object)
+    Py_ssize_t Py_REFCNT(PyObject*)
     int PyUnicode_KIND(object)
     void* PyUnicode_DATA(object)
-    object PyObject_GenericGetDict(object, void*)
-    ctypedef struct PyTypeObject:
-        PyObject* tp_dict
-        Py_ssize_t tp_basicsize
 
 cdef extern from *:
     void __builtin_prefetch(const void*)
@@ -201,6 +198,40 @@ def checksum_of_items(items, skipped):
     return hash, rest
 
 
+def checksums_of_instances(list values, container, is_plain, skipped):
+    """Return for each value the `checksum_of_items` of 1 and its labeled attributes, or 0 if there is more to know.
+
+    That is so unless it is the corresponding item of a list or dictionary and of nothing else, `is_plain` holds for its
+    class, and that checksum covers all of it.
+    """
+    cdef Inline inline
+    cdef Py_ssize_t at = 0, column, width
+    cdef uint64_t hash, start = mixed(9, of_atom(1, 0))
+    cdef list found = [0] * len(values), rest = []
+    cdef tuple tables = tuple(skipped)
+    cdef dict labels = {}
+    cls = None
+    for item in container.values() if type(container) is dict else container:
+        if at == len(values) or values[at] is not item:
+            break
+        at += 1
+        width = read_inline(<PyObject*>item, &inline)
+        if width <= 0 or Py_REFCNT(<PyObject*>item) > 3 or is_among(item, tables):
+            continue
+        if type(item) is not cls and not is_plain(item):
+            continue
+        cls, hash, width = type(item), start, read_inline(<PyObject*>item, &inline)
+        for column in range(width):
+            name = <object>inline.names[column]
+            label = labels.get(name) or labels.setdefault(name, mixed(10, of_text(f".{name}")))
+            hash = mixed(hash, mixed(mixed(label, of_nested(<object>inline.values[column], 64, tables, rest)), 0))
+        if rest:
+            rest = []
+        else:
+            found[at - 1] = hash
+    return found
+
+
 def integers_above(container, long long least):
     """Return the integers that are greater than `least`, among the items of a container, or the keys of a dict."""
     cdef int overflow = 0
@@ -218,7 +249,8 @@ class SkipsAtoms:
     bytes and arrays, and containers of at least 8 items.
 
     Likewise, `reduce` returns how to make an object again. It is not asked about the types in `ordinary`, except for
-    the ids in a table of `exceptions`, nor about a plain array of numbers if `make_array` can make that.
+    the ids in a table of `exceptions`, nor about a plain array of numbers if `make_array` can make that. `is_simple`
+    says whether pickle would save the instances of a class as their `__dict__`.
     """
 
     def persistent_id(self, value):
@@ -254,173 +286,21 @@ class SkipsAtoms:
                     data = (<char*>cnp.PyArray_DATA(array))[:cnp.PyArray_NBYTES(array)]
                     return make, (data, array.descr, value.shape)
         elif kind in self.ordinary and not is_among(value, self.exceptions):
+            return self.by_default(value)
+        made = self.reduce(value)
+        return self.by_default(value) if made is NotImplemented else made
+
+    def by_default(self, value):
+        """Reduce an object as pickle would, but without giving it or its copy a `__dict__`."""
+        cdef Inline inline
+        if read_inline(<PyObject*>value, &inline) <= 0 or not self.is_simple(type(value)):
             return NotImplemented
-        return self.reduce(value)
+        return __newobj__, (type(value),), own_attributes(value), None, None, fill_instance
 
 
 def data_address(cnp.ndarray array not None):
     """Return the address of an array's first element. `__array_interface__` would describe all of the array."""
     return <size_t>cnp.PyArray_DATA(array)
-
-
-def attributes_in(value, list slots):
-    """Return the attributes of an object itself, given the names of its slots. No hook of its class is called."""
-    cdef dict found
-    try:
-        found = dict(PyObject_GenericGetAttr(value, "__dict__"))
-    except AttributeError:
-        found = {}
-    for name in slots:
-        try:
-            found[name] = PyObject_GenericGetAttr(value, name)
-        except AttributeError:      # it was never assigned
-            continue
-    return found
-
-
-# ---- whether an object still contains the same items, whatever these contain ----
-
-cdef bint has_items(dict names, tuple items):
-    """Return whether a dictionary consists of these keys and values, in this order."""
-    cdef Py_ssize_t place = 0, at = 0
-    cdef PyObject* key
-    cdef PyObject* value
-    if 2 * PyDict_Size(names) != PyTuple_GET_SIZE(items):
-        return False
-    while PyDict_Next(names, &place, &key, &value):
-        if key != <PyObject*>PyTuple_GET_ITEM(items, at) or value != <PyObject*>PyTuple_GET_ITEM(items, at + 1):
-            return False
-        at += 2
-    return True
-
-
-cdef bint has_elements(list values, tuple items):
-    """Return whether a list consists of these elements."""
-    cdef Py_ssize_t at
-    if PyList_GET_SIZE(values) != PyTuple_GET_SIZE(items):
-        return False
-    for at in range(PyTuple_GET_SIZE(items)):
-        if <PyObject*>PyList_GET_ITEM(values, at) != <PyObject*>PyTuple_GET_ITEM(items, at):
-            return False
-    return True
-
-
-cdef bint has_members(set values, tuple items) except -1:
-    """Return whether a set consists of these elements, in this order."""
-    cdef Py_ssize_t at = 0
-    if len(values) != PyTuple_GET_SIZE(items):
-        return False
-    for value in values:
-        if <PyObject*>value != <PyObject*>PyTuple_GET_ITEM(items, at):
-            return False
-        at += 1
-    return True
-
-
-cdef bint has_ordered_items(object names, tuple items) except -1:
-    """Return whether an `OrderedDict` consists of these keys and values, in this order. Most are empty."""
-    cdef Py_ssize_t at = 0
-    if 2 * PyDict_Size(names) != PyTuple_GET_SIZE(items):
-        return False
-    if at == PyTuple_GET_SIZE(items):
-        return True
-    for key, value in names.items():
-        if (
-            <PyObject*>key != <PyObject*>PyTuple_GET_ITEM(items, at)
-            or <PyObject*>value != <PyObject*>PyTuple_GET_ITEM(items, at + 1)
-        ):
-            return False
-        at += 2
-    return True
-
-
-cdef bytes fields_of(object value):
-    """Return the fields of an object that has no `__dict__`."""
-    cdef object cls = type(value)
-    cdef Py_ssize_t size = (<PyTypeObject*><PyObject*>cls).tp_basicsize - sizeof(PyObject)
-    return (<char*><PyObject*>value + sizeof(PyObject))[:size]
-
-
-cdef bint has_data(cnp.ndarray array, cnp.ndarray copy):
-    """Return whether an array that owns its memory has the form and the data of its copy."""
-    cdef size_t places = cnp.PyArray_NDIM(copy) * sizeof(cnp.npy_intp)
-    return (
-        cnp.PyArray_NDIM(array) == cnp.PyArray_NDIM(copy)
-        and <PyObject*>cnp.PyArray_DESCR(array) == <PyObject*>cnp.PyArray_DESCR(copy)
-        and memcmp(cnp.PyArray_DIMS(array), cnp.PyArray_DIMS(copy), places) == 0
-        and memcmp(cnp.PyArray_STRIDES(array), cnp.PyArray_STRIDES(copy), places) == 0
-        and memcmp(cnp.PyArray_DATA(array), cnp.PyArray_DATA(copy), cnp.PyArray_NBYTES(array)) == 0
-    )
-
-
-@cython.final
-cdef class Seen:
-    """What an object contained when this was made.
-
-    Parameters
-    ----------
-    value
-        A dictionary, a list, a set, an array, an `itertools.count`, a class, or an object whose state is either its
-        `__dict__` or its slots. Somebody else has to keep the values of slots alive.
-    copy
-        A copy of the array, or None.
-    name
-        The only attribute that counts, or None.
-    """
-
-    cdef object value
-    cdef object cls
-    cdef object content
-    cdef object name
-    cdef Seen attributes        # of an object of a class derived from `dict`
-
-    def __init__(self, value, copy=None, name=None):
-        self.value, self.cls, self.name = value, type(value), name
-        if name is not None:
-            self.content = self.names().get(name, Seen)
-        elif copy is not None:
-            self.content = copy
-        elif type(value) is list or type(value) is set:
-            self.content = tuple(value)
-        elif type(value) is count or not (isinstance(value, dict) or self.cls.__dictoffset__):
-            self.content = fields_of(value)
-        else:
-            items = value.items() if type(value) is OrderedDict else dict.items(self.names())
-            self.content = tuple([part for item in items for part in item])
-            if isinstance(value, dict) and type(value) is not OrderedDict and self.cls.__dictoffset__:
-                own = PyObject_GenericGetDict(value, NULL)
-                self.attributes = None if own is value else Seen(own)
-
-    cdef dict names(self):
-        """Return the dictionary that contains the items."""
-        if isinstance(self.value, dict):
-            return <dict>self.value
-        if isinstance(self.value, type):
-            return <dict>(<PyTypeObject*><PyObject*>self.value).tp_dict
-        return PyObject_GenericGetDict(self.value, NULL)
-
-    cdef bint is_same(self) except -1:
-        if type(self.value) is not self.cls:    # the program has assigned `__class__`
-            return False
-        if self.name is not None:
-            return self.names().get(self.name, Seen) is self.content
-        if type(self.content) is bytes:
-            return fields_of(self.value) == self.content
-        if type(self.content) is not tuple:
-            return has_data(self.value, self.content)
-        if type(self.value) is list:
-            return has_elements(self.value, self.content)
-        if type(self.value) is OrderedDict:
-            return has_ordered_items(self.value, self.content)
-        if type(self.value) is set:
-            return has_members(self.value, self.content)
-        return has_items(self.names(), self.content) and (self.attributes is None or self.attributes.is_same())
-
-
-def may_have_changed(list seen):
-    """Return the places of those in a list that may have changed. An item None always may have."""
-    cdef Py_ssize_t at
-    return [at for at in range(len(seen)) if seen[at] is None or not (<Seen>seen[at]).is_same()]
 
 
 # ---- what a function has returned for each class ----

@@ -12,7 +12,10 @@ from cpython.list cimport PyList_GET_ITEM
 from cpython.object cimport PyObject
 from cpython.tuple cimport PyTuple_GET_ITEM
 from libc.stdint cimport int64_t
-from libc.string cimport memcpy
+from libc.string cimport memcmp, memcpy
+
+from taskgraph._native.state.instances cimport Inline, read_inline
+from taskgraph._native.state.references cimport has_weak_references
 
 cdef extern from "Python.h":
     Py_ssize_t Py_REFCNT(PyObject*)
@@ -144,4 +147,35 @@ def stretches(list items, Py_ssize_t references=0, set excluded=None):
         codes = shape.codes[:shape.width].decode()
         found.append((start, stop, keys if keys or shape.is_tuple else None, codes, data[:size * (stop - start)]))
         start = stop
+    return found
+
+
+def in_columns(list items, Py_ssize_t references, is_plain):
+    """Return the start, the end, the class, the names and the columns of values of each long stretch of instances.
+
+    These have one class, for which `is_plain` holds, and the same attributes. Nothing but the list leads to them, which
+    gives each so many `references`.
+    """
+    cdef Py_ssize_t start = 0, stop, at, column
+    cdef Inline first, other
+    cdef PyObject* item
+    cdef int width
+    cdef list found = [], columns
+    while start + SHORTEST <= len(items):
+        cls, stop = type(items[start]), start
+        width = read_inline(PyList_GET_ITEM(items, start), &first)
+        while width > 0 and stop < len(items):
+            item = PyList_GET_ITEM(items, stop)
+            if Py_REFCNT(item) > references or type(<object>item) is not cls or has_weak_references(item):
+                break
+            if read_inline(item, &other) != width or memcmp(first.names, other.names, width * sizeof(PyObject*)):
+                break
+            stop += 1
+        if stop >= start + SHORTEST and is_plain(cls):
+            columns = [[None] * (stop - start) for _ in range(width)]
+            for at in range(start, stop):
+                for column in range(min(width, read_inline(PyList_GET_ITEM(items, at), &other))):
+                    (<list?>columns[column])[at - start] = <object>other.values[column]
+            found.append((start, stop, cls, [<object>first.names[at] for at in range(width)], columns))
+        start = max(stop, start + 1)
     return found

@@ -75,6 +75,7 @@ TABLE: tuple[tuple[str, str, str], ...] = (
     ("future", "state.saving.pickling._done", "loop.state.pickling._done"),
     ("bare object", "state.objects.whole._bare", "loop.state.whole._bare"),
     ("fill object", "state.objects.whole.fill_whole", "loop.state.whole.fill_whole"),
+    ("fill instance", "_native.state.instances.fill_instance", ""),
     ("begin generator", "state.objects.generators._begin", "loop.state.suspended._begin"),
     ("ended generator", "state.objects.generators._ended", "loop.state.suspended._ended"),
     ("continue generator", "state.objects.generators.continue_at", "loop.state.suspended.continue_at"),

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import pkgutil
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from itertools import count, islice
 from typing import Any
@@ -49,13 +49,13 @@ def read(attributes: Mapping[str, Any], paths: Mapping[int, str]) -> Counters:
     return {key: number for key, one in found.items() if (number := _next_of(one)) is not None}
 
 
-def restore(counters: Counters, objects: Mapping[str, object]) -> None:
-    """Set the counters, given the task's objects by path."""
+def restore(counters: Counters, object_at: Callable[[str], object]) -> None:
+    """Set the counters, given a function that returns the task's object at a path, or None."""
     for (name, path), number in counters.items():
         with suppress(ImportError, AttributeError, ValueError):  # another version of the library has no such counter
             value = pkgutil.resolve_name(name)
-            if path in objects:
-                value[objects[path]] = count(number)
+            if (key := object_at(path)) is not None:
+                value[key] = count(number)
             elif not path and (now := _next_of(value)) is not None:
                 deque(islice(value, max(number - now, 0)), 0)
 

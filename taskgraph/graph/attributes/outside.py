@@ -14,8 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from taskgraph._native.state.checks import Guard, Tables
-from taskgraph._native.state.objects import Seen
+from taskgraph._native.state.checks import Guard, Seen, Tables
 from taskgraph.core.tasks.task import Task
 from taskgraph.errors import UsageError
 from taskgraph.graph.attributes.merge import is_same_value
@@ -25,6 +24,7 @@ from taskgraph.state.finding.cached_results import entries
 from taskgraph.state.finding.entries import is_ours
 from taskgraph.state.finding.outside import Outside
 from taskgraph.state.finding.owners import Owners
+from taskgraph.state.objects import finalizers
 from taskgraph.state.objects.kinds import kind_of_type
 from taskgraph.state.registry.adapter import normal_form_of
 from taskgraph.state.registry.attributes import class_data
@@ -53,6 +53,8 @@ class DriverWatch:
         Where the arrays lie in memory, which the tasks' views of them depend on.
     normalized
         The paths of those that epochs have brought into their `NormalForm`.
+    has_finalizers
+        Whether the code of the tasks may define what happens when an object dies.
     guard
         Returns True while nothing has changed.
     """
@@ -61,11 +63,13 @@ class DriverWatch:
         self._home = cls.__module__
         self._reached = Globals(self._home, ~Way(0))
         self._reached.add(builder, cls)
+        names = {name for code in self._reached.functions for name in code.co_names}
+        self.has_finalizers = any(map(finalizers.is_defined_by, self._reached.classes.values())) or "weakref" in names
         self._exempt: set[str] = set()
         of_process = Outside().objects
         self.of_process = {id(one): path for path, one in of_process.items()}
         self._watch = self._walk(Tables(self.of_process))
-        self.paths, self.objects = self._watch.paths | self.of_process, self._watch.objects | of_process
+        self.paths, self.objects = self._watch.all_paths() | self.of_process, self._watch.objects() | of_process
         self.memory = [node.value for node in self._watch.nodes.values() if node.has_memory]
         self.owners = Owners.of(self._watch.take_arrays(), self.paths.get, lambda path, view: 0)
         self._generators = [node for node in self._watch.nodes.values() if node.kind and node.kind.is_generator]
@@ -77,7 +81,7 @@ class DriverWatch:
         self.guard, self.cost = Guard(), 0
 
     def _walk(self, known: Tables) -> ObjectWatch:
-        watch = ObjectWatch(lambda value: issubclass(type(value), Task) or is_ours(value), by_attributes=True)
+        watch = ObjectWatch(lambda value: issubclass(type(value), Task) or is_ours(value))
         watch.add(self._variables(), known)
         return watch
 

@@ -133,17 +133,19 @@ def dump(
     memory: Sequence[object],
     copies: Container[int] | None,
     on_adapted: Callable[[object], None],
+    first_finalizer: int,
 ) -> tuple[Packed, list[object]]:
     """Return the pickle of a value, and the objects that it lacks because they cannot be read.
 
-    The parameters are those of `StatePickler`. With `copies` as None, large values stay within the pickle.
-    `on_adapted` is called with each of its `adapted` objects.
+    The parameters are those of `StatePickler`. With `copies` as None, the value is no whole state: large values stay
+    within the pickle, and finalizers are left out. `on_adapted` is called with each of its `adapted` objects.
     """
 
     def attempt(lost: list[object] | None, *, is_deep: bool) -> tuple[Packed, list[object]]:
         stream, large = io.BytesIO(), None if copies is None else list[Large]()
         pickler = _Pickler(stream, paths, task, large, memory, is_state=True, is_deep=is_deep)  # type: ignore[arg-type]
         pickler.lost, pickler.copies = lost, copies
+        pickler.first_finalizer = None if copies is None else first_finalizer
         pickler.dump(value)
         for one in pickler.adapted.values():
             on_adapted(one)

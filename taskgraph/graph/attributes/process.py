@@ -94,18 +94,23 @@ class ProcessState:
         """Note the nodes of a task. `owned` returns the ids of all objects that its snapshots restore."""
         self._owned[id(state)] = owned
         for node in nodes:
-            self._holders.setdefault(id(node.value), []).append((task, node))
+            # Another task may have dropped an object with the same id.
+            holders = self._holders.get(id(node.value), [])
+            if any(one.value is None for _, one in holders[-1:]):
+                holders = [one for one in holders if one[1].value is not None]
+            holders.append((task, node))
+            self._holders[id(node.value)] = holders
 
     def remove(self, state: object, nodes: Iterable[Node]) -> None:
         """Forget some nodes of a task, and with `state` the task itself."""
         self._owned.pop(id(state), None)
         for node in nodes:
-            if rest := [one for one in self._holders.pop(id(node.value), ()) if one[1] is not node]:
-                self._holders[id(node.value)] = rest
+            if rest := [one for one in self._holders.pop(node.reference.address, ()) if one[1] is not node]:
+                self._holders[node.reference.address] = rest
 
     def holders(self, node: Node) -> list[tuple[TaskId, Node]]:
         """Return the tasks that hold the object of a node, each with its own node."""
-        return self._holders.get(id(node.value), [])
+        return self._holders.get(node.reference.address, [])
 
     def known_hash(self, node: Node) -> int | None:
         """Return the hash of an array that another task holds too, so that it is not read for each task."""

@@ -12,6 +12,7 @@ from typing import Any
 from weakref import WeakSet
 
 from taskgraph._native.state.checks import Tables
+from taskgraph._native.state.references import finalize, has_finalizer
 from taskgraph.core.system.origin import is_standard
 from taskgraph.core.tasks.stored_code import SAVED_WITH, ForeignCode, is_from_other_python
 from taskgraph.data_classes import NamedTuple
@@ -75,6 +76,8 @@ def can_go_back(objects: TaskObjects, preamble: Preamble, in_start: Container[st
     if any(type(one.value) is GeneratorType and one.value.gi_frame is None for one in nodes):
         return False
     if any(map(_only_goes_forward, objects.changed.values())):
+        return False
+    if objects.may_run_finalizers():  # those of the objects that a restore replaces would change the restored state
         return False
     forced = {node.path for node in objects.forced if node.kind and not node.records}
     later = objects.changed.keys() - preamble.changed
@@ -192,7 +195,7 @@ class Filling:
         self, state: Packed | tuple[bytes, Any], find: Callable[[str], object], moved: Translation | None = None
     ) -> StateUnpickler:
         objects = self._objects
-        known: Any = Tables(objects.borrowed(), objects.watch.objects, objects.driver.objects)
+        known: Any = Tables(objects.borrowed(), objects.watch, objects.driver.objects)
         unpickler = StateUnpickler(state, known, objects.task, find=find)
         unpickler.translation = moved
         return unpickler
@@ -208,6 +211,11 @@ class Filling:
         objects, nodes, changed = self._objects, self._objects.watch.nodes, set(preamble.changed)
         moved = self._moved
         changed -= moved.saved.keys() if moved else set()
+        mortal = [nodes[path] for path in preamble.dropped if path in nodes and has_finalizer(nodes[path].value)]
+        if mortal:
+            for one in mortal:  # the snapshot has the effects already, so they must come before it
+                finalize(one.value)
+            objects.note_changes(objects.watch.changed())
         for path in changed & nodes.keys():
             objects.mark(nodes[path])
         stand_ins: dict[str, Unbuilt] = {}
@@ -260,6 +268,7 @@ class Filling:
             iterator.__setstate__(index)
         for node in filter(objects.is_own, filled) if moved else ():  # later snapshots have this process's start
             objects.mark(node)
+        objects.forget(mortal)
         watch_again(objects, filled)
         return states, first_states
 

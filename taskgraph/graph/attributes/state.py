@@ -48,6 +48,7 @@ class AttributeState(TaskAttributes):
 
     def __init__(self, objects: TaskObjects, stream: Stream) -> None:
         self.objects, self.stream, self._process = objects, stream, objects.process
+        stream.references = objects.watch.references
         self._streams: dict[tuple[int | str], Stream] = {(objects.id,): stream}
         self._streams |= {(one.id.name,): one.stream for one in objects.replicated if one.stream}
         self._places, self._sizes, self._nbytes = Places(), dict[str, int](), 0
@@ -80,7 +81,7 @@ class AttributeState(TaskAttributes):
         return self._has_run or self.stream.calls != self._calls
 
     def _note_run(self) -> None:
-        self._calls, self._has_run, self.objects.given = self.stream.calls, True, {}
+        self._calls, self._has_run = self.stream.calls, True
 
     @property
     def is_constant(self) -> bool:
@@ -212,7 +213,7 @@ class AttributeState(TaskAttributes):
         objects, preamble, start = self.objects, Preamble(*load_stored(parts[0])), bytes(parts[1])
         is_edited = from_file and (not self._process.is_stored or self._process.edit not in (0, preamble.edit))
         self._adopt_key(preamble, is_edited=is_edited)
-        known = Tables(objects.watch.objects, objects.driver.objects)
+        known = Tables(objects.watch, objects.driver.objects)
         moved = Translation(Owners(preamble.owners or self._owners.pickled), self._owners, known.get)
         if self.has_run and (is_edited or moved or not restore.can_go_back(objects, preamble, self._in_start)):
             raise NeedsRebuild
@@ -229,7 +230,7 @@ class AttributeState(TaskAttributes):
                 )
             filling.check_references()
         self.conflicts = filling.conflicts
-        counters.restore(preamble.counters, objects.watch.objects)
+        counters.restore(preamble.counters, objects.watch.get)
         for name, stream in self._streams.items():
             self._process.generators.load(
                 stream, states.get(name, first_states if stream is self.stream else None), name

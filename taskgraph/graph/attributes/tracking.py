@@ -27,7 +27,7 @@ from taskgraph.graph.wording import OF_GRAPHS
 from taskgraph.state.finding.digest import checksum
 from taskgraph.state.finding.owners import Owners
 from taskgraph.state.finding.walk import Unkeepable
-from taskgraph.state.objects import files, kinds
+from taskgraph.state.objects import files, finalizers, kinds
 from taskgraph.state.objects.packed import Packed
 from taskgraph.state.objects.views import in_rows
 from taskgraph.state.probes.trial_copies import ADAPTER_REMEDY, why_unrestorable
@@ -98,6 +98,7 @@ class TaskObjects:
         self.digests: dict[Node, int] = {}
         self.totals: dict[str, int] = {}
         self.covered: set[str] = set()
+        self._first_finalizer = finalizers.next_number()
         self.texts: dict[tuple[str, object], object] = {}
         with self.working():
             self._find_nodes(is_repeatable)
@@ -105,15 +106,19 @@ class TaskObjects:
 
     def _find_nodes(self, is_repeatable: Callable[[Collection[Node]], bool]) -> None:
         process, borrowed = self.process, self.borrowed_paths()
-        watch = self.watch = ObjectWatch(lambda value: issubclass(type(value), Task))
+        watch = self.watch = ObjectWatch(lambda value: issubclass(type(value), Task), self.task)
+        watch.references.until_let_go.append(self.given)
         forced = watch.add(self.given, Tables(borrowed, self.driver.of_process))
         self.roots = {name: node for name, one in self.given.items() if (node := watch.node_of(one))}
         self.tuples = {name: one for name, one in self.given.items() if isinstance(one, tuple)}
         self._self, *others = watch.add({TASK: self.task}, Tables(borrowed, self.driver.paths), kind=kinds.OBJECT)
+        for one in self.replicated:
+            one.note_held(watch.met)
         self.protected_paths = [node.path for node in forced]
         self.classes = {node.path: type(node.value) for node in watch.nodes.values() if node.kind is kinds.OBJECT}
         process.add(self, self.id, watch.nodes.values(), lambda: [*watch.paths, *self.borrowed_paths()])
         watch.arm(watch.nodes.values(), process.known_hash)
+        watch.references.place_new()
         for name, node in self.roots.items():
             _refuse_if_unsaveable(name, node)
         for node in others:
@@ -264,10 +269,10 @@ class TaskObjects:
     def look(self) -> None:
         """Find the objects that have changed since the last look. Raise `UsageError` if another task holds one."""
         with self.working():
+            if ended := self.watch.take_ended():
+                self._release(ended)
             if found := self.watch.changed():
                 self.note_changes(found)
-            while self.changed and (unused := self.watch.unreferenced()):
-                self._release(unused)
 
     def note_changes(self, nodes: Iterable[Node]) -> None:
         """Save some changed objects from now on."""
@@ -291,8 +296,9 @@ class TaskObjects:
 
     def mark(self, first: Node) -> None:
         """Save an object from now on. If a restore replaces it by a copy, the same goes for all that hold it."""
+        self.watch.references.hold()
         for node in (todo := [first]):
-            if node.path in self.changed or node.path not in self.watch.nodes:
+            if node.path in self.changed or node.reference.has_ended:
                 continue
             if node.kind is kinds.TUPLE:
                 node.kind = None
@@ -301,11 +307,19 @@ class TaskObjects:
             self.changed[node.path] = node
             self._forget_digest(node)
 
+    def forget(self, nodes: Iterable[Node]) -> None:
+        """Let some objects count as dropped, which a restore has left without a holder."""
+        self.watch.references.forget([node.reference for node in nodes])
+        self._release(self.watch.take_ended())
+
+    def may_run_finalizers(self) -> bool:
+        """Return whether code of the program may run when an object that epochs have made dies."""
+        return self.driver.has_finalizers or bool(finalizers.pending_since(self._first_finalizer))
+
     def _release(self, nodes: Sequence[Node]) -> None:
-        """Free the objects that the task has dropped, such as the first ``u`` after ``self.u = f(self.u)``."""
+        """Forget the objects that the task has dropped, such as the first ``u`` after ``self.u = f(self.u)``."""
         self.process.remove(None, nodes)
         for node in nodes:
-            self.watch.release(node)
             self.changed.pop(node.path, None)
             self.dropped.append(node.path)
             self._forget_digest(node)
@@ -346,7 +360,7 @@ class TaskObjects:
         memory += (one for one in self.borrowed().values() if type(one) is np.ndarray or adapter_of(type(one)).arrays)
         paths = Tables(self.borrowed_paths(), self.watch.paths, self.driver.paths)
         try:
-            return pickles.dump(value, paths, self.task, memory, copies, self._try_adapter)
+            return pickles.dump(value, paths, self.task, memory, copies, self._try_adapter, self._first_finalizer)
         except (TaskgraphError, Unkeepable, MemoryError):
             raise
         except Exception as error:

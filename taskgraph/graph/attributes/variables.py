@@ -103,7 +103,7 @@ def entries_in(objects: TaskObjects, *, digests: bool = True) -> dict[str, Entry
     listed = protected | set(objects.attribute_of.values())
     slots = [Slot(name, one) for name, one in variables.items() if name in protected]
     slots += (Slot(f"self.{name}", one) for name, one in variables.items() if name not in listed)
-    return entries_of(slots, watch.paths, digests=digests, shortcuts=Shortcuts(summary=summary))
+    return entries_of(slots, watch.all_paths(), digests=digests, shortcuts=Shortcuts(summary=summary))
 
 
 def timeless_entries_in(objects: TaskObjects) -> dict[str, Entry]:

@@ -158,7 +158,12 @@ class TaskSteps(StepIterator):
             trace.hook("state", self)
             trace.hook("step", (count.step, self._task.steps_before))
             trace.hook("compute.begin", "step")
+        self._let_go()
         return count.step
+
+    def _let_go(self) -> None:
+        if self._state is not None:
+            self._state.let_go()
 
     def _begin(self) -> int | None:
         self._at = self._frame.f_lasti
@@ -218,6 +223,17 @@ class TaskSteps(StepIterator):
             self._task.forbid_restart(error)
         elif error is not None:  # Python would ignore the error if `__del__` raised it
             self._task.fail(error)
+        if (error := self._kept_alive()) is not None:
+            self._task.fail(error)
+
+    def _kept_alive(self) -> UsageError | None:
+        if self._state is None or (path := self._state.kept_alive()) is None:
+            return None
+        why = (
+            "dropped by the function, but stays alive because each task starts from it, so its weak references and its "
+            "finalizer would not see it end: create it inside the function that has the loop"
+        )
+        return self._refusal(Unkeepable(path, why))
 
     def growth(self) -> Growth:
         """Return how many bytes the first step is expected to add to the state."""
@@ -256,6 +272,8 @@ class TaskSteps(StepIterator):
         program should not end after hours over an object that it has just created. A change to an object that several
         tasks of this process share is always raised.
         """
+        if (kept_alive := self._kept_alive()) is not None:
+            raise kept_alive
         try:
             state = self.take(is_readable=True)
         except UsageError as error:
@@ -288,6 +306,7 @@ class TaskSteps(StepIterator):
             return self.take(is_readable=True)
         finally:
             self._state.is_within_step = False
+            self._let_go()
 
     def excerpts(self) -> Excerpts:
         """Return some numbers of each value of the state."""

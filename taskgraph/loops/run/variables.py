@@ -113,6 +113,10 @@ class TaskVariables(LoopState):
         self.outside = SharedObjects(self._top, self._frames, self._leave_out, inside, modules, private)
         return found
 
+    def kept_alive(self) -> str | None:
+        """See `SharedObjects.kept_alive`."""
+        return self.outside.kept_alive(lambda: {str(at): names for at, names in enumerate(self._namespaces())})
+
     def _tensors(self) -> Found:
         return self._private.tensors | super()._tensors()
 
@@ -124,9 +128,11 @@ class TaskVariables(LoopState):
     def _all_paths(self) -> dict[int, str]:
         if len(self._private.objects) != self._num_shared:  # a step has imported a module
             self._num_shared = len(self._private.objects)
-            self._paths = {id(value): path for path, value in self._private.objects.copy().items()} | self._paths
+            self._paths = {
+                id(value): path for path, value in self._private.objects.copy().items()
+            } | super()._all_paths()
             self._forget_local_paths()
-        return self._paths
+        return super()._all_paths()
 
     def _forget_local_paths(self) -> None:
         """Forget the paths of objects that other processes lack, so that a snapshot stores copies of them."""
@@ -166,7 +172,7 @@ class TaskVariables(LoopState):
             base = self._paths.get(id(base_of(array)), "")
             if base.endswith(BASE) and seen[id(base_of(array))] == 1:
                 own_memory(array)
-                self._found[base] = self._found[self._paths[id(array)]]
+                self._replace(base, path := self._paths[id(array)], self._found[path][1])
                 self._first.pop(base, None)
                 self._rows = []  # a snapshot then looks at all of `_found` again
 

@@ -144,6 +144,7 @@ class Loop:
             session.handlers.leave_loop()
             raise
         finally:
+            self._let_go()
             del session.marks[self._place + 1 :]
             session.progress.last = session.progress.loops[0].count
             session.progress.loops.remove(self)
@@ -170,10 +171,12 @@ class Loop:
                     self._state.watch_step()
             self._session.member.stride_begins(stride, self._step())
             self._note_progress(first, first + stride.left)
+            self._let_go()
             for item in self._items.stride(items, stride.left):
                 counter[0] += 1
                 if trace.hook is not None:
                     self._trace()
+                    self._let_go()
                 yield item
                 count.step += 1
                 if marks[place] is not None:  # that of the start of this step, and those of the loops within it
@@ -181,6 +184,7 @@ class Loop:
                 if checks_step:
                     checks_step = False
                     self._check_step()
+                    self._let_go()
                 if self._items.has_ended:
                     return
             stride.left -= count.step - first
@@ -190,6 +194,11 @@ class Loop:
             if self._end_stride() and self._has_inner:
                 with self._spending(self):
                     marks[place] = self._frozen()
+
+    def _let_go(self) -> None:
+        for loop in self._session.progress.loops:
+            if isinstance(loop, Loop) and hasattr(loop, "_state"):
+                loop._state.let_go()
 
     def _note_progress(self, reached: int, until: int) -> None:
         session = self._session

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
+from taskgraph._native.state.references import Reference
 from taskgraph.core.protocol.paths import differing, listed
 from taskgraph.data_classes import dataclass
 from taskgraph.state.comparing.clocks import is_name_of_time
@@ -23,8 +24,8 @@ from taskgraph.state.probes.readings import Reading, digest_of_saved, readings_o
 from taskgraph.state.registry.adapter import full_name, registered_by_program
 from taskgraph.state.registry.attributes import named, significant_attributes
 from taskgraph.state.registry.gaps import Gap
+from taskgraph.state.registry.kind import Kind
 from taskgraph.state.registry.remedies import how_to_register
-from taskgraph.state.saving.snapshot import Found
 
 _MOST_OF_CLASS = 4
 """The number of objects of one class that are watched. They share its pickle, and so its faults."""
@@ -55,14 +56,20 @@ class Omissions:
         Returns the attributes that are saved beside a registered object.
     """
 
-    def __init__(self, found: Found, paths: Mapping[int, str], beside: Callable[[], Iterable[Slot]]) -> None:
+    def __init__(
+        self,
+        found: Mapping[str, tuple[Reference, Kind]],
+        paths: Mapping[int, str],
+        beside: Callable[[], Iterable[Slot]],
+    ) -> None:
         self._paths, self._beside = paths, beside
         self._watched: dict[str, _Watched] = {}
         self._classes = collections.Counter[type]()
-        for path, (value, kind) in found.items():
+        for path, (reference, kind) in found.items():
+            value = reference.get()
             is_registered = kind.is_given and kind is not SCRATCH and registered_by_program(type(value))
             if is_registered or (kind is REDUCED and has_own_pickle(type(value))):
-                self._add(path, _Watched(lambda value=value: value))  # type: ignore[misc]
+                self._add(path, _Watched(reference.get))
 
     def add_copied(self, entries: Iterable[Entry]) -> None:
         """Also watch the objects that a resume replaces by copies, for as long as the program keeps them."""

@@ -134,6 +134,7 @@ class Variables(LoopState):
         load_adapters()
         note_constants()
         self._used = self._used_by_functions(keeps_all=keep is None)
+        self._holders = list({id(one.holder): one.holder for one in self._used if one.holder is not None}.values())
         self._look_for_scratch()
         if keep is not None:
             self._kept = self._slots_of(keep)
@@ -143,7 +144,7 @@ class Variables(LoopState):
         self._together = [path for path, (_, kind) in self._found.items() if isinstance(kind, InSharedDirectory)]
         self._dry_run = DryRun(self._all_paths())
         self._of_libraries = LibraryVariables(self._codes, self._all_paths(), self._scratch)
-        self._omissions = Omissions(self._found, self._all_paths(), self._enclosed.slots)
+        self._omissions = Omissions(self._loose, self._all_paths(), self._enclosed.slots)
         self._copies_before: dict[str, int | None] = {}
 
     # ---- which variables there are ----
@@ -214,6 +215,10 @@ class Variables(LoopState):
             return found | in_tables
         plain = {path: one for path, one in found.items() if issubclass(type(one.value), _PLAIN)}
         return plain | {one.path: one for one in (*_read(self._kept), *self._nameless)} | in_tables
+
+    def _namespaces(self) -> list[dict[str, Any]]:
+        of_classes = (one if isinstance(one, dict) else dict(vars(one)) for one in self._holders)
+        return [*super()._namespaces(), *of_classes]
 
     def _variables(self) -> dict[str, object]:
         hidden = {path: one.kind.content(one) for path, one in libraries.globals.items()}
@@ -418,9 +423,9 @@ class Variables(LoopState):
     def pickle(self, value: object, most_bytes: int) -> Packed:
         """Return a copy of a value that may refer to these objects. It is empty if there is none of this size."""
         stream, large = _LimitedStream(most_bytes), list[Any]()
-        memory = [self._found[path][0] for path in self._memory]
+        paths, memory = self.paths, [self._found[path][0] for path in self._memory]
         try:
-            StatePickler(stream, self.paths, NO_TASK, large, memory, is_state=True).dump(value)
+            StatePickler(stream, paths, NO_TASK, large, memory, is_state=True).dump(value)
         except Exception:  # pickle raises errors of any type
             return Packed()
         copy = Packed(stream.getvalue(), tuple(large))
@@ -455,7 +460,7 @@ class Variables(LoopState):
         self._note_left_over()
         shared = [
             (one, kind)
-            for one, kind in map(self._found.__getitem__, self._together)
+            for one, kind in filter(None, map(self._found.get, self._together))
             if isinstance(kind, InSharedDirectory)
         ]
         try:
@@ -501,7 +506,8 @@ class Variables(LoopState):
             paths = [path for path in self._found if path.startswith(root)]
         else:
             return False
-        self._found |= {path: (self._found[path][0], SCRATCH) for path in paths}
+        for path in paths:
+            self._replace(path, path, SCRATCH)
         return True
 
     def _fill_one(self, path: str, content: Any) -> None:

@@ -14,8 +14,8 @@ import mmap
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import cached_property, lru_cache
-from itertools import islice
+from functools import cached_property, lru_cache, partial
+from itertools import islice, zip_longest
 from pickle import PickleBuffer
 from typing import Any, TypeVar
 from weakref import ProxyTypes
@@ -25,7 +25,7 @@ import xxhash
 from numpy.typing import NDArray
 
 from taskgraph._native.state.checks import underlying
-from taskgraph._native.state.objects import checksum_of_atoms, checksum_of_items
+from taskgraph._native.state.objects import checksum_of_atoms, checksum_of_items, checksums_of_instances
 from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.system.origin import is_of_library, is_of_program, is_standard
 from taskgraph.data_classes import NamedTuple
@@ -55,9 +55,9 @@ from taskgraph.state.registry.attributes import (
     array_attributes,
     attributes_of,
     builtin_type,
-    dict_of,
     lasting_attributes,
     named,
+    slots_of,
 )
 from taskgraph.state.registry.kind import Kind, Parts
 from taskgraph.state.registry.own_device import is_own_device
@@ -243,7 +243,7 @@ class ContentReader:
             digests = {is_internal: digest}
             if rest:
                 read = self._combine_cached if len(rest) > _MAX_NAMED_ITEMS else self._combine
-                digests = read(digest, rest, is_internal)
+                digests = read(digest, rest, is_internal, value)
                 self._seen[id(value)] = value, digests[is_internal]
             for is_marked, digest in digests.items():
                 yield (path + INTERNAL if is_marked else path), value, digest
@@ -252,7 +252,7 @@ class ContentReader:
         """Return a digest of an object and of the numbers and strings that it holds directly."""
         return self._without_paths(*self._open(value))[0]
 
-    def _combine_cached(self, digest: int, rest: list[object], is_internal: bool) -> dict[bool, int]:
+    def _combine_cached(self, digest: int, rest: list[object], is_internal: bool, holder: object) -> dict[bool, int]:
         """Return the result of `_combine`, computed only once for all tasks that share the objects in `rest`.
 
         An object that this reader has already visited contributes differently to a digest. So the shared result is used
@@ -262,19 +262,19 @@ class ContentReader:
         if (known := self._cache.walk(rest, how)) is None:
             outer, num_uncacheable = (self._seen, self._seen_in_cache), self._num_uncacheable
             self._seen, self._seen_in_cache = {}, []
-            known = Walk(rest, self._combine(digest, rest, is_internal), self._seen)
+            known = Walk(rest, self._combine(digest, rest, is_internal, holder), self._seen)
             self._seen, self._seen_in_cache = outer
             if self._num_uncacheable == num_uncacheable:
                 self._cache.add_walk(known, how)
         elif not known.avoids(self._summarized):
-            return self._combine(digest, rest, is_internal)
+            return self._combine(digest, rest, is_internal, holder)
         if not known.avoids([self._seen, *self._seen_in_cache]):
-            return self._combine(digest, rest, is_internal)
+            return self._combine(digest, rest, is_internal, holder)
         self._seen_in_cache.append(known.seen)
         digests: dict[bool, int] = known.result
         return digests
 
-    def _combine(self, digest: int, rest: Iterable[object], is_internal: bool) -> dict[bool, int]:
+    def _combine(self, digest: int, rest: list[object], is_internal: bool, holder: object) -> dict[bool, int]:
         """Combine `digest` with the digests of the objects in `rest` and of everything reachable from them.
 
         The result has up to two digests: that of libraries' internals under the key True, and that of all else under
@@ -283,9 +283,15 @@ class ContentReader:
         digests = defaultdict(list, {is_internal: [digest]})
         todo, seen, shortcuts = deque([(rest, is_internal)]), self._seen, self._shortcuts
         special = [ids for ids in (seen, *self._seen_in_cache, *self._summarized) if ids or ids is seen]
+        # Only its container leads to such an instance, so it needs no entry in `seen`.
+        is_long = type(holder) in (list, dict) and len(rest) > _MAX_NAMED_ITEMS
+        known = checksums_of_instances(rest, holder, self._has_no_slots, self._summarized) if is_long else ()
         while todo:
             values, is_holder_internal = todo.popleft()
-            for value in values:
+            for value, own in zip_longest(values, known if values is rest else ()):
+                if own:
+                    digests[False].append(own)
+                    continue
                 cls, number = type(value), id(value)
                 if cls is _Counters:
                     digests[True].append(checksum(value))
@@ -308,14 +314,17 @@ class ContentReader:
         shortcut: Callable[[Any], _Digested | None] | None = None
         if cls is np.ndarray:
             shortcut = _read_plain_array
-        elif _is_plain_record(cls) and self._summary(value) is None:
-            shortcut = self._read_record
+        elif self._is_record(value):
+            shortcut = partial(_read_record, self._summarized)  # no cycle, which would keep all objects alive
         self._shortcuts[cls] = shortcut
         return shortcut
 
-    def _read_record(self, value: object) -> _Digested:
-        attributes = attributes_of(value)
-        return checksum_of_items([1, *named(attributes)], self._summarized) if attributes else (1, [])
+    def _is_record(self, value: object) -> bool:
+        cls = type(value)
+        return _is_plain_record(cls) and self._summary(value) is None
+
+    def _has_no_slots(self, value: object) -> bool:
+        return not slots_of(type(value)) and self._is_record(value)
 
     def _without_paths(self, digest: int, parts: Parts, rest: list[object]) -> _Digested:
         """Fold the atoms among `parts` into `digest`. Return it with the objects that still need to be read."""
@@ -476,6 +485,11 @@ def digest_in_normal_form(value: object) -> int:
     return checksum([(path, digest) for path, _, digest in reader.by_path(value)])
 
 
+def _read_record(summarized: Sequence[Collection[int]], value: object) -> _Digested:
+    attributes = attributes_of(value)
+    return checksum_of_items([1, *named(attributes)], summarized) if attributes else (1, [])
+
+
 def _read_plain_array(array: NDArray[Any]) -> _Digested | None:
     """Read a small array of numbers that owns its memory. Return None for any other."""
     if array.base is not None or array.nbytes > _CHUNK_BYTES or not array.flags.c_contiguous:
@@ -511,7 +525,7 @@ def is_internal_to_library(value: object, is_holder_internal: bool) -> bool:
     if is_data(value) or (is_of_program(cls.__module__) and is_standard(builtin_type(cls))):
         return False
     # A symbolic expression has a shape too, but no elements.
-    has_elements = hasattr(cls, "dtype") or "dtype" in dict_of(value)
+    has_elements = hasattr(cls, "dtype") or "dtype" in attributes_of(value)
     is_like_array = has_elements and (hasattr(cls, "shape") or hasattr(cls, "__array__"))
     return is_holder_internal or not is_like_array
 

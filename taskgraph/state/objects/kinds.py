@@ -38,6 +38,7 @@ import numpy as np
 import xxhash
 
 from taskgraph._native.state.objects import PerType
+from taskgraph._native.state.references import Change
 from taskgraph.core.system.origin import is_class_of_function, is_of_library, is_of_program
 from taskgraph.core.tasks.pickled_names import is_at_module_level
 from taskgraph.state.cpython.itertools_fields import HAVE_PICKLES, reduce_iterator
@@ -798,6 +799,13 @@ def _kind_of_type(cls: type) -> Kind:
 
 
 kind_of_type = PerType(_kind_of_type)
+
+
+def change_of(value: object, kind: Kind | None) -> Change:
+    """Return how `References` can recognize an object of a kind, if that has no weak references."""
+    if kind in (None, SEQUENCE, DICT, OBJECT) or type(value) is types.CellType:
+        return Change.WATCHED
+    return Change.NEVER if kind in (TUPLE, AS_IT_IS) or isinstance(kind, _DictView) else Change.UNKNOWN
 
 
 def is_data(value: object) -> bool:

@@ -14,18 +14,20 @@ import io
 import pickle
 import queue
 import types
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
 
+from taskgraph._native.state.instances import fill_instance
 from taskgraph._native.state.objects import PerType
 from taskgraph._native.state.records import Form, private_runs
-from taskgraph._native.state.rows import stretches
+from taskgraph._native.state.rows import in_columns, stretches
 from taskgraph.core.checkpoints.values import unpacked_rows
 from taskgraph.core.system.origin import is_made_by_function
 from taskgraph.state.objects.files import is_file
 from taskgraph.state.objects.kinds import OBJECT, TUPLE, kind_of_type
+from taskgraph.state.objects.whole import is_simple
 from taskgraph.state.registry.adapter import Adapter, adapter_of
 from taskgraph.state.registry.attributes import ATOMS, builtin_type
 
@@ -39,9 +41,11 @@ AS_NUMBER: dict[type, type] = {
 
 _SHORTEST_RUN, _BEGINNING = 8, 64
 
-Piece = list[Any] | tuple[bytes, Sequence[str]] | tuple[Sequence[str] | None, str, bytes] | bytes
-"""A section of a list: the items themselves, the pickle of a run and the strings that it refers to, or the arguments of
-`unpacked_rows` for a stretch of items that are alike.
+_Instances = tuple[type, Sequence[str], int, Sequence[Sequence[Any]]]
+Piece = list[Any] | tuple[bytes, Sequence[str]] | tuple[Sequence[str] | None, str, bytes] | _Instances | bytes
+"""A section of a list: the items themselves, the pickle of a run and the strings that it refers to, the arguments of
+`unpacked_rows` for a stretch of items that are alike, or the class, names and number of some instances, with the pieces
+of each attribute.
 
 In older checkpoints, a run is a bare pickle, which refers to no external strings.
 """
@@ -99,11 +103,22 @@ def in_pieces(items: list[Any], *, is_copy: bool) -> list[Piece]:
     """
     pieces: list[Piece] = []
     end, references = 0, 1 + is_copy
-    for start, stop, keys, codes, data in stretches(items, references):
-        pieces += *_in_runs(items, end, start, references), (keys and collections.deque(keys), codes, data)
+    packed: list[tuple[int, int, Piece]] = [
+        (start, stop, (keys and collections.deque(keys), codes, data))
+        for start, stop, keys, codes, data in stretches(items, references)
+    ]
+    for start, stop, cls, names, columns in in_columns(items, references, _has_columns):
+        of_columns = collections.deque(collections.deque(in_pieces(one, is_copy=True) or [one]) for one in columns)
+        packed.append((start, stop, (cls, collections.deque(names), stop - start, of_columns)))
+    for start, stop, piece in sorted(packed, key=lambda one: one[0]):
+        pieces += *_in_runs(items, end, start, references), piece
         end = stop
     pieces += _in_runs(items, end, len(items), references)
     return pieces if len(pieces) > 1 else []
+
+
+def _has_columns(cls: type) -> bool:
+    return form_of_class(cls) == Form.OBJECT and is_simple(cls)
 
 
 def _in_runs(items: list[Any], end: int, last: int, references: int) -> list[Piece]:
@@ -123,7 +138,7 @@ def _in_runs(items: list[Any], end: int, last: int, references: int) -> list[Pie
     return [*pieces, items[end:last]]
 
 
-def joined(pieces: list[Piece]) -> list[Any]:
+def joined(pieces: Iterable[Piece]) -> list[Any]:
     """Return the items that `in_pieces` was given."""
     return [item for piece in pieces for item in _items_of(piece)]
 
@@ -134,6 +149,12 @@ def _items_of(piece: Piece) -> Any:
         return piece
     if isinstance(piece, tuple) and len(piece) == 3:
         return unpacked_rows(*piece)
+    if isinstance(piece, tuple) and len(piece) == 4:
+        cls, names, count, columns = piece
+        instances: list[object] = [object.__new__(cls) for _ in range(count)]
+        for one, *values in zip(instances, *map(joined, columns), strict=True):
+            fill_instance(one, dict(zip(names, values, strict=True)))
+        return instances
     pickled, texts = (piece, ()) if isinstance(piece, bytes) else piece
     remember = pickle.NONE + pickle.BINPERSID + pickle.MEMOIZE + pickle.POP
     return _RunUnpickler(remember * len(texts) + pickled, texts).load()

@@ -18,7 +18,7 @@ from taskgraph._native.state.objects import PerType
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.state.objects import kinds
 from taskgraph.state.registry.adapter import adapter_of
-from taskgraph.state.registry.attributes import attributes_of, builtin_type, defines
+from taskgraph.state.registry.attributes import attributes_of, builtin_type, defines, slots_of
 from taskgraph.state.registry.kind import Kind
 
 _KINDS: dict[type, Kind] = {object: kinds.OBJECT, dict: kinds.DICT, list: kinds.SEQUENCE, set: kinds.SET}
@@ -84,6 +84,12 @@ def _needs_arguments(cls: type) -> bool:
 def _is_copied_by_default(cls: type, but: str = "") -> bool:
     is_plain = all(getattr(cls, name, None) is getattr(object, name, None) for name in _COPYING if name != but)
     return is_plain and builtin_type(cls) is object
+
+
+@PerType
+def is_simple(cls: type) -> bool:
+    """Return whether the pickle of an instance has just its class and its `__dict__`."""
+    return _is_copied_by_default(cls) and not slots_of(cls) and cls not in copyreg.dispatch_table
 
 
 def reduce_plain(value: Any) -> tuple[Any, ...] | None:

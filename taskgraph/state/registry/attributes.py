@@ -19,7 +19,8 @@ from typing import Any
 
 import numpy as np
 
-from taskgraph._native.state.objects import PerType, attributes_in
+from taskgraph._native.state.instances import attributes_in, set_inline
+from taskgraph._native.state.objects import PerType
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.state.registry.kind import Parts
 
@@ -43,7 +44,8 @@ def attributes_of(value: object) -> dict[str, object]:
 def dict_of(value: object) -> dict[str, object]:
     """Return the `__dict__` of an object, or an empty dictionary if it has none.
 
-    This bypasses `__getattr__`, which may depend on attributes that have not been set yet.
+    This bypasses `__getattr__`, which may depend on attributes that have not been set yet. It makes an
+    instance slower (`taskgraph._native.state.instances`), so use `attributes_of` to read one of the program.
     """
     try:
         found: dict[str, object] = object.__getattribute__(value, "__dict__")
@@ -124,15 +126,17 @@ def set_attributes(value: object, old: Mapping[str, object], attributes: Mapping
 
     This calls neither the properties of the object's class nor its `__setattr__`.
     """
-    cls, own = type(value), dict_of(value)
+    cls = type(value)
     fixed = {name for name in {**old, **attributes} if isinstance(getattr(cls, name, None), _FIELDS)}
     for name in fixed:
         if name in attributes:
             object.__setattr__(value, name, attributes[name])
         elif name in old:
             object.__delattr__(value, name)
-    own.clear()
-    own.update((name, one) for name, one in attributes.items() if name not in fixed)
+    others = {name: one for name, one in attributes.items() if name not in fixed}
+    if not set_inline(value, others):
+        (own := dict_of(value)).clear()
+        own.update(others)
 
 
 _FIELDS = types.MemberDescriptorType, types.GetSetDescriptorType

@@ -48,12 +48,11 @@ class Rows(NamedTuple):
 
     path: str
     start: int
-    rows: list[dict[Any, Any]]
     paths: list[str]
 
-    def copied(self) -> list[dict[Any, Any]] | None:
+    def copied(self, found: Mapping[str, tuple[Any, Kind]]) -> list[dict[Any, Any]] | None:
         """Return a copy of each row. None: a key is an object, which may have no hash yet while it is unpickled."""
-        copies = list(map(dict.copy, self.rows))
+        copies = [found[path][0].copy() for path in self.paths]
         return copies if all(type(key) in (str, int) for key in set[Any]().union(*copies)) else None
 
 
@@ -70,16 +69,16 @@ def first_rows(found: Mapping[str, tuple[Any, Kind]]) -> Iterator[Rows]:
         for is_row, alike in itertools.groupby(are_rows):
             stop = start + len(list(alike))
             if is_row and stop - start >= MANY:
-                yield Rows(path, start, items[start:stop], paths[start:stop])
+                yield Rows(path, start, paths[start:stop])
             start = stop
 
 
-def in_parts(items: list[Any], sequences: Iterable[Rows]) -> list[Part]:
+def in_parts(items: list[Any], sequences: Iterable[Rows], found: Mapping[str, tuple[Any, Kind]]) -> list[Part]:
     """Split a list around those of its first rows that are still in their places."""
     parts: list[Part] = []
     end = 0
-    for path, start, rows, _ in sequences:
-        stop = start + len(rows)
+    for path, start, paths in sequences:
+        stop, rows = start + len(paths), [found[one][0] for one in paths]
         if stop <= len(items) and all(map(operator.is_, rows, items[start:stop])):
             parts += items[end:start], (path, start, stop)
             end = stop

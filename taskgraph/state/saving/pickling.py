@@ -45,6 +45,7 @@ from taskgraph.state.cpython.sets import fill_set, layout_of
 from taskgraph.state.finding.entries import LeftOut
 from taskgraph.state.finding.owners import Owners, Translation
 from taskgraph.state.finding.walk import MANY, Unkeepable, container_advice
+from taskgraph.state.objects import finalizers
 from taskgraph.state.objects.constants import NAMES, reduce_constant
 from taskgraph.state.objects.devices import AllocationOf
 from taskgraph.state.objects.dict_views import reduce_dict_view
@@ -64,7 +65,7 @@ from taskgraph.state.objects.views import (
     reduce_records,
     reduce_view,
 )
-from taskgraph.state.objects.whole import fill_whole, is_kept_whole, reduce_plain, reduce_whole
+from taskgraph.state.objects.whole import fill_whole, is_kept_whole, is_simple, reduce_plain, reduce_whole
 from taskgraph.state.registry.adapter import SCRATCH_OBJECTS, adapter_of, libraries, mark_as_scratch
 from taskgraph.state.registry.attributes import array_attributes
 from taskgraph.state.registry.words import words
@@ -160,6 +161,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         One of the objects that adapters have reduced, for each function that makes them again.
     weak
         Weak references to the targets of all pickled weak references.
+    first_finalizer
+        Unless this is None, the finalizers after this `finalizers.next_number` are saved with their objects.
     """
 
     def __init__(
@@ -187,8 +190,10 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         self.types: set[type] = set()
         self.adapted: dict[int, object] = {}
         self.ordinary, self.exceptions = set(), (SCRATCH_OBJECTS, NAMES)
+        self.is_simple = is_simple if is_state else lambda cls: False
         self.make_array = None if self._memory else array_of
         self.weak: list[weakref.ref[Any]] = []
+        self.first_finalizer: int | None = None
         self._containers: dict[int, object] = {}
         self.copies: Container[int] | None = None
         self._lists: dict[int, tuple[object, bool]] = {}  # by id: each long list, and whether it is pickled in bulk
@@ -241,9 +246,16 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         """Pickle `value`, followed by further pickles with the contents that were deferred."""
         with _deep_recursion():
             super().dump(value)
-            while self._later:
-                later, self._later = self._later, []
-                super().dump(later)
+            self._dump_later()
+            if self.first_finalizer is not None and (pending := finalizers.pending_since(self.first_finalizer)):
+                memo = self.memo.copy()
+                self._later = [(None, one) for one in pending if id(one[0][1]) in memo or self._is_known(one[0][1])]
+                self._dump_later()
+
+    def _dump_later(self) -> None:
+        while self._later:
+            later, self._later = self._later, []
+            super().dump(later)
 
     def _defer_content(self, made: tuple[Any, ...], value: object) -> tuple[Any, ...]:
         """Return the reduction `made`, deferring its content if that is needed to limit the depth of recursion.
@@ -327,6 +339,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             return ("records", id(value)) if self._lists[id(value)][1] else None
         pieces = in_pieces(value, is_copy=id(value) in self.copies)
         self._lists[id(value)] = value, bool(pieces)
+        self.types.update(piece[0] for piece in pieces if type(piece) is tuple and isinstance(piece[0], type))
         return ("records", id(value), *pieces) if pieces else None
 
     def _set(self, value: Any) -> Any:
@@ -662,7 +675,7 @@ class StateUnpickler(Unpickler):
         Those of this process, if the pickle may begin with its own, and how the two are related.
     iterators
         Iterators over lists that are restored in place, each with its position. The caller sets the positions after it
-        has filled the lists.
+        has filled the lists, by ``__setstate__``. The same call registers each `finalizers.Pending` among them.
     """
 
     def __init__(
@@ -693,7 +706,10 @@ class StateUnpickler(Unpickler):
             while self._stream.tell() < self._size:
                 later += super().load()
         for one, content in later:
-            mark_as_scratch(one) if content is None else fill_whole(one, content)
+            if one is None:
+                self.iterators.append((finalizers.Pending(content[0]), content[1]))
+            else:
+                mark_as_scratch(one) if content is None else fill_whole(one, content)
         return value
 
     def find_class(self, module: str, name: str) -> Any:

@@ -13,6 +13,7 @@ from functools import cached_property
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from taskgraph._native.state.references import Reference
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.data_classes import NamedTuple
@@ -43,7 +44,7 @@ class _Plan(NamedTuple):
 class _Made(NamedTuple):
     """An attribute with a plan. `first` are its owner's assigned attributes at the start, and `digest` its inputs."""
 
-    owner: object
+    owner: Reference
     plan: _Plan
     first: Mapping[str, object]
     digest: int
@@ -104,26 +105,37 @@ class Remade:
     """
 
     def __init__(
-        self, found: Iterable[tuple[Any, Kind]], leave_out: tuple[type, ...], variables: Mapping[str, object]
+        self, found: Iterable[tuple[Reference, Kind]], leave_out: tuple[type, ...], variables: Mapping[str, object]
     ) -> None:
         self._were_none, self._reset = {name for name, value in variables.items() if value is None}, set[str]()
         self._leave_out = leave_out
         self._made: dict[tuple[int, str], _Made] = {}
         self._first: dict[int, dict[object, object]] = {}  # by holder: its parts that are None or scratch
+        self._holders: list[Reference] = []
         self._omissions: dict[tuple[int, object], _Omission] = {}
         self._is_restored, self._named = False, set[type]()
         cache = Cache()
-        for value, kind in found:
+        for reference, kind in found:
+            value = reference.get()
             if kind is OBJECT and is_of_program(type(value).__module__):
                 parts: Mapping[Any, object] = attributes_of(value)
                 for name, plan in _plans_of(value).items() if len(self._made) < _MOST_OWNERS else ():
                     first = {one: parts.get(one, _MISSING) for one in plan.assigned}
-                    self._made[id(value), name] = _Made(value, plan, first, self._digest(value, plan, cache))
+                    self._made[id(value), name] = _Made(reference, plan, first, self._digest(value, plan, cache))
             elif kind is DICT and len(value) <= MOST_ITEMS:
                 parts = dict.copy(value)
             else:
                 continue
             self._first[id(value)] = {key: one for key, one in parts.items() if one is None or _is_scratch(one)}
+            self._holders.append(reference)
+
+    def forget_ended(self) -> None:
+        """Forget the objects that the program has dropped, whose ids others may get."""
+        ended = {one.address for one in self._holders if one.has_ended}
+        self._holders = [one for one in self._holders if not one.has_ended]
+        self._first = {key: one for key, one in self._first.items() if key not in ended}
+        self._made = {key: one for key, one in self._made.items() if key[0] not in ended}
+        self._omissions = {key: one for key, one in self._omissions.items() if key[0] not in ended}
 
     def add(self, chains: Iterable[list[Slot]]) -> bool:
         """Leave out those results of `unsaveable` that the program makes again. Return whether there were new ones."""
@@ -199,7 +211,7 @@ class Remade:
     def _applies(self, omission: _Omission, cache: Cache) -> bool:
         slot, _, made, is_scratch = omission
         if made is not None:
-            return is_scratch or self._digest(made.owner, made.plan, cache) == made.digest
+            return is_scratch or self._digest(made.owner.get(), made.plan, cache) == made.digest
         parts: Mapping[Any, object] = slot.holder if isinstance(slot.holder, dict) else attributes_of(slot.holder)
         return _is_scratch(parts.get(slot.key))
 

@@ -12,12 +12,14 @@ in place. The object's `Kind` defines both operations.
 - Rule 3: a very large array that has not changed since the loop began is not stored, since the setup code recreates it.
 - Rule 4: other large arrays are stored outside the pickle, and this module never copies them. The snapshot stores only
   the blocks that have changed.
+- Rule 5: during a step, nothing here keeps an object alive (`LoopState.let_go`).
 """
 
 from __future__ import annotations
 
 import collections
 import ctypes
+import inspect
 import io
 import itertools
 import pickle
@@ -31,6 +33,7 @@ from typing import Any
 import numpy as np
 
 from taskgraph import thresholds
+from taskgraph._native.state.references import Reference, References, finalize, has_finalizer
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.tasks.stored_code import is_from_other_python
 from taskgraph.data_classes import NamedTuple
@@ -43,10 +46,10 @@ from taskgraph.state.finding.entries import Entry, LeftOut, Slot, assign, delete
 from taskgraph.state.finding.listing import sizes_of
 from taskgraph.state.finding.outside import Outside
 from taskgraph.state.finding.owners import Owners, Translation
-from taskgraph.state.finding.walk import Refused, RefusedPart, Unkeepable, reach, walk
-from taskgraph.state.objects import random_state, settings
+from taskgraph.state.finding.walk import CELL, Refused, RefusedPart, Unkeepable, reach, walk
+from taskgraph.state.objects import finalizers, random_state, settings
 from taskgraph.state.objects.generators import TRANSLATED
-from taskgraph.state.objects.kinds import BASE, LOCK, OBJECT, SCRATCH, SEQUENCE, can_be_pickled, kind_of
+from taskgraph.state.objects.kinds import BASE, LOCK, OBJECT, SCRATCH, SEQUENCE, can_be_pickled, change_of, kind_of
 from taskgraph.state.objects.locks import is_held
 from taskgraph.state.objects.packed import Packed
 from taskgraph.state.objects.shared import in_memory_of
@@ -78,6 +81,9 @@ _ALIGNED = 4096
 
 _MOST_OFFSET = 1 << 44
 """A checksum below this is the offset of a view, and no hash."""
+
+_ENDED = "(ended) "
+"""Precedes a path among `SavedState.deleted`: the loop has dropped that object, and its finalizer has run."""
 
 _ITERATOR_ADVICE = "Make a list of what it yields: items = iter(list(...))"
 
@@ -184,27 +190,30 @@ class LoopState:
         self._frames, self._task = frames, task
         self._leave_out: tuple[type, ...] = () if task is pickling.NO_TASK else (type(task),)
         self._is_deep = False
+        self._first_finalizer: int | None = finalizers.next_number() if frames else None
         self._loaded: set[type] = set()
         self._pickled: set[type] = set()  # the classes of the objects in all snapshots so far
         self._weak: list[weakref.ref[Any]] = []
         self._tried: dict[int, tuple[object, bool]] = {}  # holds each cached result, so that its id is not reused
         variables = self._variables()
         self._names = list(variables)
-        self._found = self._find(variables | random_state.of_thread())
-        self._types = [(path, value, type(value)) for path, (value, kind) in self._found.items() if kind is OBJECT]
+        self._held: Found | None = self._find(variables | random_state.of_thread())
+        self._types = {path: type(value) for path, (value, kind) in self._found.items() if kind is OBJECT}
         self._memory = [path for path, (one, kind) in self._found.items() if kind.is_tensor or type(one) is np.ndarray]
         self._lists = {path for path, (_, kind) in self._found.items() if kind is SEQUENCE}
-        self._rows = list(first_rows(self._found))
-        in_bulk = {path for one in self._rows for path in one.paths}
-        self._not_rows = [path for path in self._found if path not in in_bulk]
-        self._sharing = [one for one, _ in self._found.values() if adapter_of(type(one)).shared is not None]
+        self._find_rows()
+        self._sharing = [path for path, (one, _) in self._found.items() if adapter_of(type(one)).shared is not None]
         self._hooks = _FirstHooks(self._tensors())
-        self._remade = Remade(self._found.values(), self._leave_out, variables)
-        self._paths = {id(value): path for path, value in self.known().items()}
+        self._paths = {id(value): path for path, value in self.known().items() if path not in self._found}
+        self._references = References(self._namespaces, _is_pinned)
+        self._loose = {path: (self._refer(path, *one), one[1]) for path, one in self._found.items()}
+        self._references.place_new()
+        self._with_finalizers = [path for path, (value, _) in self._found.items() if has_finalizer(value)]
         self._paths.update((id(value), path) for path, (value, _) in self._found.items())
+        self._remade = Remade(self._loose.values(), self._leave_out, variables)
         inner = cached_results.cached_functions({path: value for path, (value, _) in self._found.items()}, {})
         self._inner_cached = {path: one for path, one in inner.items() if cached_results.uses_variables_around(one)}
-        constant = None if outer is None else {id(outer._found[path][0]) for path in outer._first}
+        constant = None if outer is None else outer._unchanged_arrays()
         # The arrays that are left out while they are unchanged, each with its initial checksum. The checksums are
         # computed later, because a restore does not need them for the arrays that it overwrites.
         self._first: dict[str, int | None] = {
@@ -222,6 +231,62 @@ class LoopState:
         )
         self._moved: set[int] = set()  # the ids of the owners that differ from those of the last loaded state
         self._unequal: list[str] = []
+        if outer is not None:
+            outer.let_go()
+
+    # ---- the lives of the objects ----
+
+    def _refer(self, path: str, value: object, kind: Kind) -> Reference:
+        """Return the reference to an object. One that a frame or a module has in a hidden place is held for good."""
+        codes = (frame.f_code for frame in self._frames)
+        is_of_frame = type(value) is types.CellType and any(
+            path.endswith(f" {name}{CELL}") for code in codes for name in code.co_cellvars + code.co_freevars
+        )
+        references = References() if is_of_frame or id(value) in self._paths else self._references
+        return references.add(value, change_of(value, kind))
+
+    def _namespaces(self) -> list[dict[str, Any]]:
+        """Return the dictionaries that have the variables, always in the same order."""
+        return [dict(frame.f_locals) for frame in self._frames]
+
+    @property
+    def _found(self) -> Found:
+        """The objects that are restored in place and still alive. They stay so until `let_go`."""
+        if self._held is None:
+            self._held = {path: (one.get(), kind) for path, (one, kind) in self._loose.items()}
+            if ended := [path for path, (one, _) in self._loose.items() if one.has_ended]:
+                self._forget(ended)
+        return self._held
+
+    def _forget(self, paths: Iterable[str]) -> None:
+        for path in paths:
+            del self._found[path]
+            self._paths.pop(self._loose.pop(path)[0].address, None)
+            self._first.pop(path, None)
+        self._memory = [path for path in self._memory if path in self._found]
+        self._remade.forget_ended()
+        if self._rows:
+            self._find_rows()
+
+    def _replace(self, path: str, like: str, kind: Kind) -> None:
+        """Let a path have the object of the path `like`, and a kind."""
+        self._found[path], self._loose[path] = (self._found[like][0], kind), (self._loose[like][0], kind)
+
+    def let_go(self) -> None:
+        """Let each object die as soon as the program drops it. Call this before the program goes on."""
+        if self._held is not None:
+            self._held = None
+            self._references.let_go()
+        for frame in self._frames if sys.version_info < (3, 13) else ():
+            if frame.f_code.co_flags & inspect.CO_OPTIMIZED:  # `f_locals` is a copy that the frame keeps
+                names, code = frame.f_locals, frame.f_code
+                for name in code.co_varnames + code.co_cellvars + code.co_freevars:
+                    names.pop(name, None)
+
+    def _find_rows(self) -> None:
+        self._rows = list(first_rows(self._found))
+        in_bulk = {path for one in self._rows for path in one.paths}
+        self._not_rows = [path for path in self._found if path not in in_bulk]
 
     # ---- for subclasses ----
 
@@ -352,16 +417,17 @@ class LoopState:
         return unsaveable(roots, self._dump, lambda value: isinstance(value, self._leave_out))
 
     def _pack(self, *, is_readable: bool) -> Packed:
-        # Read the variables first: until a frame's `f_locals` is refreshed, it keeps their old values alive.
         variables = self._remade.as_saved(self._variables())
-        self._release_unreferenced_arrays()
         rows, found = self._copy_rows()
         _refuse_held_locks(found)
         changed = {path: one for path, one in found.items() if not self._is_same(path, one[0])}
         taken = {path: content_at(path, *one) for path, one in changed.items() if not _is_list(*one)}
         outside, names, kept_settings = self._take_outside()
-        types_ = [(path, type(value)) for path, value, cls in self._types if type(value) is not cls]
+        types_ = [
+            (path, cls) for path, (one, _) in found.items() if (cls := type(one)) is not self._types.get(path, cls)
+        ]
         deleted = [name for name in self._names if name not in variables]
+        deleted += (_ENDED + path for path in self._with_finalizers if path not in self._found)
         results = self._results()
         prints = self._fingerprint(variables)
         # Lists are copied only now, since the fingerprint is quicker for rows to which nothing else refers.
@@ -369,16 +435,16 @@ class LoopState:
         copies = {id(taken[path][0]) for path in self._lists & taken.keys() if taken[path] is not None}
         for path, of_list in itertools.groupby((one for one, _ in rows), lambda one: one.path):
             copies.remove(id(taken[path][0]))
-            taken[path] = Spliced(sections := in_parts(taken[path][0], of_list)), taken[path][1]
+            taken[path] = Spliced(sections := in_parts(taken[path][0], of_list, self._found)), taken[path][1]
             copies.update(map(id, sections))
         contents = [(path, content) for path in changed if (content := taken[path]) is not None]
         of_rows: list[Part] = [(one.path, one.start, copied) for one, copied in rows]
         stored = Spliced([*of_rows, contents]) if rows else contents
-        hooks = self._hooks.changed()
+        hooks = self._hooks.changed(self._tensors())
         self._weak.clear()
         try:
             parts = self._owners, stored, types_, variables, deleted, results, prints, outside, names, kept_settings
-            state = self._dump((*parts, *hooks.values()), copies)
+            state = self._dump((*parts, *hooks.values()), copies, is_whole=True)
         except Exception as error:
             assigned = [(path + name, value) for path, (found, *_) in names for name, value in found.items()]
             hooked = [(f"a hook of {path}", one) for path, one in hooks.items()]
@@ -392,20 +458,21 @@ class LoopState:
 
     def _copy_rows(self) -> tuple[list[tuple[Rows, list[dict[Any, Any]]]], Found]:
         """Return the rows that are stored in bulk, with their copies, and all other objects."""
+        found = self._found
         if not self._rows:
-            return [], self._found
+            return [], found
         rows, paths = [], self._not_rows
         for one in self._rows:
-            items, kind = self._found[one.path]
-            if kind is SEQUENCE and not self._is_same(one.path, items) and (copies := one.copied()) is not None:
+            items, kind = found[one.path]
+            if kind is SEQUENCE and not self._is_same(one.path, items) and (copies := one.copied(found)) is not None:
                 rows.append((one, copies))
             else:
                 paths = paths + one.paths
-        return rows, {path: self._found[path] for path in paths if path in self._found}
+        return rows, {path: found[path] for path in paths if path in found}
 
     def _shared(self) -> Iterator[object]:
         """Yield the objects that adapters expect to be the same in all tasks."""
-        for value in self._sharing:
+        for value, _ in filter(None, map(self._found.get, self._sharing)):
             if (shared := adapter_of(type(value)).shared) is not None:
                 yield from shared(value, [one for one, _ in self._found.values()])
 
@@ -443,30 +510,10 @@ class LoopState:
                 "list, and remove it from the list when it is no longer needed",
             )
 
-    def _release_unreferenced_arrays(self) -> None:
-        """Forget the large arrays that only this object keeps alive, so that their memory is freed.
-
-        An example is the initial ``u`` of a loop with ``u = f(u)``. To find such arrays, each reference is briefly
-        replaced by a weak one.
-        """
-        weak = {}
-        for path in self._memory:
-            value, kind = self._found[path]
-            if type(value) is np.ndarray and value.nbytes >= CONSTANT:
-                weak[path], self._found[path] = (weakref.ref(value), id(value), kind), (None, kind)
-            del value
-        for path, (reference, number, kind) in weak.items():
-            if (value := reference()) is not None:
-                self._found[path] = value, kind
-                continue
-            del self._found[path]
-            self._paths.pop(number, None)
-            self._first.pop(path, None)
-        self._memory = [path for path in self._memory if path in self._found]
-
     def growth(self) -> Growth:
         """Estimate the bytes that the next step adds to a snapshot. Call this at the top of the loop, after `take`."""
-        unchanged = {id(array): array for path in self._first if (array := self._found[path][0]).flags.writeable}
+        found = self._found
+        unchanged = {id(array): array for path in self._first if (array := found[path][0]).flags.writeable}
         possible = sum(array.nbytes for array in unchanged.values())
         arrays = written_in_each_step(self._frames[0]) if possible > thresholds.LARGE_STATE else ()
         written = {id(array if (base := base_of(array)) is None else base) for array in arrays}
@@ -499,20 +546,23 @@ class LoopState:
         return fingerprint(variables, self._leave_out, same, hashed=hashed, records=records)
 
     def _unchanged_arrays(self) -> dict[int, int]:
-        return {id(self._found[path][0]): number or 0 for path, number in self._first.items()}
+        found = self._found
+        return {id(found[path][0]): number or 0 for path, number in self._first.items()}
 
-    def _dump(self, value: object, copies: Container[int] = ()) -> Packed:
+    def _dump(self, value: object, copies: Container[int] = (), *, is_whole: bool = False) -> Packed:
         """Pickle `value`, replacing the objects that are restored in place by their paths.
 
-        `copies` has the ids of the lists in `value` that are copies of such objects.
+        `copies` has the ids of the lists in `value` that are copies of such objects. With `is_whole`, the value is the
+        whole state.
         """
         stream = io.BytesIO()
-        memory, paths = [self._found[path][0] for path in self._memory], self._all_paths()
+        paths, memory = self._all_paths(), [self._found[path][0] for path in self._memory]
         if borrowed := {path: one for path, one in self._borrowed().items() if id(one) not in paths}:
             memory += filter(_has_memory, borrowed.values())
             paths = paths | {id(one): path for path, one in borrowed.items()}
         pickler = pickling.StatePickler(stream, paths, self._task, [], memory, is_state=True, is_deep=self._is_deep)
         pickler.left_out, pickler.copies = self._left_out, copies
+        pickler.first_finalizer = self._first_finalizer if is_whole else None
         for frame in self._frames:
             rebound = rebound_after(frame.f_code, frame.f_lasti)
             for code in code_within(frame.f_code):
@@ -525,15 +575,15 @@ class LoopState:
             if self._is_deep or not isinstance(error.__cause__, RecursionError):
                 raise
             self._is_deep = True
-            return self._dump(value, copies)
+            return self._dump(value, copies, is_whole=is_whole)
         self._try_adapters(pickler.adapted.values())
         self._weak += pickler.weak
         self._pickled |= pickler.types
         state = Packed(stream.getvalue(), tuple(pickler.large or ()))
         # A class of the program may define its pickling incorrectly. Load the pickle once when such a class first
-        # appears, so that the error shows up now and not after a failure.
+        # appears, so that the error shows up now and not after a failure. But a copy's finalizer might change it.
         own = set(filter(pickling.may_fail_to_load, pickler.types))
-        if own - self._loaded:
+        if own - self._loaded and not any(map(finalizers.is_defined_by, pickler.types)):
             pickling.StateUnpickler(state, self.known() | borrowed, self._task, copies=False).load()
             self._loaded |= own
         return state
@@ -545,6 +595,7 @@ class LoopState:
 
     def _all_paths(self) -> dict[int, str]:
         """Return the paths of the objects that also exist after a restart, by id."""
+        _ = self._found  # this forgets the ids of those that have ended
         return self._paths
 
     def _culprit(
@@ -604,7 +655,6 @@ class LoopState:
                 changed[0],
                 f"different after the restart: {self._why_different(changed[0].removesuffix(WITH_ITEMS))}",
             )
-        self._release_unreferenced_arrays()
 
     def _despite_other_owners(self, changed: list[str], variables: Mapping[str, object], saved: Prints) -> list[str]:
         """Return the paths that differ in more than their memory. The checksum of a view is only its offset."""
@@ -689,6 +739,13 @@ class LoopState:
 
     def apply(self, saved: SavedState) -> None:
         """Fill the objects in place, and assign the variables. Skip saved paths that the program does not have."""
+        ended = [one.removeprefix(_ENDED) for one in saved.deleted if one.startswith(_ENDED)]
+        ended = [path for path in ended if path in self._found]
+        for path in ended:  # the state has the effects already, so they must come before it
+            finalize(self._found[path][0])
+        if ended:
+            self._references.forget([self._loose[path][0] for path in ended])
+            self._forget(ended)
         for path, cls in saved.classes:
             if path in self._found:
                 self._found[path][0].__class__ = cls
@@ -758,6 +815,11 @@ def _refuse_held_locks(found: Found) -> None:
             raise Refused(path, f"a lock that is held across {step}s: release it within the {step}")
 
 
+def _is_pinned(value: object) -> bool:
+    """Return whether an object may be a handle that a kind has made, so that it counts although nothing has it."""
+    return type(value) is not np.ndarray or value.nbytes < CONSTANT
+
+
 def _is_list(value: object, kind: Kind) -> bool:
     return kind is SEQUENCE and type(value) is list
 
@@ -813,23 +875,21 @@ class _FirstHooks:
     """
 
     def __init__(self, tensors: Mapping[str, tuple[Any, Kind]]) -> None:
-        self._first = [(path, tensor, kind, kind.hooks(tensor)) for path, (tensor, kind) in tensors.items()]
+        self._first = {path: kind.hooks(tensor) for path, (tensor, kind) in tensors.items()}
 
     def objects(self) -> Iterator[tuple[str, object]]:
         """Yield the hooks and the dictionaries in which they are registered, each with its path."""
-        for path, _, _, tables in self._first:
+        for path, tables in self._first.items():
             for name, table, hooks in tables:
                 yield f"{path}.{name}", table
                 yield from ((f"{path}.{name}[#{at}]", hook) for at, (_, hook) in enumerate(hooks))
 
-    def reset(self) -> None:
+    def reset(self, tensors: Found) -> None:
         """Give each tensor the hooks that it had when the loop began."""
-        for _, tensor, kind, first in self._first:
-            if kind.hooks(tensor) != first:
-                kind.set_hooks(tensor, first)
+        for path, (tensor, _) in self.changed(tensors).items():
+            tensors[path][1].set_hooks(tensor, self._first[path])
 
-    def changed(self) -> dict[str, tuple[Any, list[Hooks]]]:
+    def changed(self, tensors: Found) -> dict[str, tuple[Any, list[Hooks]]]:
         """Return the tensors whose hooks the loop has changed, with their hooks, by path."""
-        return {
-            path: (tensor, now) for path, tensor, kind, first in self._first if (now := kind.hooks(tensor)) != first
-        }
+        now = ((path, tensor, kind.hooks(tensor)) for path, (tensor, kind) in tensors.items())
+        return {path: (tensor, hooks) for path, tensor, hooks in now if hooks != self._first.get(path, hooks)}

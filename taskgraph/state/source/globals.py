@@ -34,7 +34,7 @@ from taskgraph.state.cpython.names import (
     names_used,
 )
 from taskgraph.state.registry.adapter import adapter_of
-from taskgraph.state.registry.attributes import ATOMS, class_data, dict_of, is_dead_proxy, is_found_by_name
+from taskgraph.state.registry.attributes import ATOMS, attributes_of, class_data, is_dead_proxy, is_found_by_name
 
 Names = dict[str, tuple[Mapping[str, Any], str]]
 """Module-level variables: for each path, the namespace of the module or class, and the variable's name there."""
@@ -376,7 +376,7 @@ def wrapped_by(value: Any) -> Iterator[object]:
     elif type(value) is types.FunctionType:
         cells = (cell.cell_contents for cell in value.__closure__ or () if cell != types.CellType())
         yield from (value.__defaults__, value.__kwdefaults__, *filter(callable, cells))
-    yield from filter(callable, list(dict_of(value).values()))
+    yield from filter(callable, attributes_of(value).values())
 
 
 def names_in(functions: Mapping[types.CodeType, Mapping[str, Any]]) -> set[str]:

@@ -6,6 +6,8 @@ a container refers to. Those objects have nodes of their own.
 
 Values, tuples, views and bound methods get no node (`taskgraph.state.watching.roles`). Neither do the records in a long
 container, which share the node of the container.
+
+Nothing here keeps an object alive while the program runs (`taskgraph._native.state.references`).
 """
 
 from __future__ import annotations
@@ -15,16 +17,18 @@ import pickle
 import sys
 import threading
 import types
+import weakref
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
 import numpy as np
 import xxhash
 
-from taskgraph._native.state.checks import Guard, SameArray, Tables, hash_memory, records_in
-from taskgraph._native.state.objects import Seen, checksum_of_atoms
+from taskgraph._native.state.checks import Guard, Records, SameArray, Seen, Tables, hash_memory
+from taskgraph._native.state.objects import checksum_of_atoms
+from taskgraph._native.state.references import Reference, References
 from taskgraph.core.system.origin import ORIGINALS, is_of_library, is_of_program, is_standard
 from taskgraph.limits import DEEPEST_STATE
 from taskgraph.state.comparing.contents import digest_in_normal_form
@@ -48,6 +52,7 @@ _CALL_BYTES = 64 << 10
 """A check that runs Python takes about as long as hashing this many bytes."""
 _DISPATCH_CACHE = "['_clear_cache']"
 """The item of a function's ``__dict__`` that leads to the cache of `functools.singledispatch`."""
+_COMPILED = Seen, SameArray, Records
 _UNCHANGING = kinds.SCRATCH, kinds.TUPLE, kinds.CALLER
 
 
@@ -65,7 +70,7 @@ class Node:
     in_library, is_private
         Whether it is part of a library's object, and whether the library has named it as private or as a cache.
     records
-        The records that share the node.
+        The check of the records that share the node, or None.
     size
         The bytes that its check reads.
     is_changed, is_unreadable
@@ -76,11 +81,11 @@ class Node:
 
     __slots__ = (
         "checks", "depth", "first", "holders", "in_library", "is_changed", "is_private", "is_unreadable", "kind",
-        "normal", "path", "records", "root", "size", "value", "watch",
+        "normal", "path", "records", "reference", "root", "size", "watch",
     )  # fmt: skip
 
     def __init__(self, watch: ObjectWatch, path: str, value: Any, holder: Node | None, label: str) -> None:
-        self.watch, self.path, self.value, self.holders = watch, path, value, [holder] if holder else []
+        self.watch, self.path, self.holders = watch, path, [holder] if holder else []
         self.root: str = holder.root if holder and holder.path != TASK else path.removesuffix(kinds.BASE)
         self.depth: int = holder.depth + 1 if holder else 0
         self.in_library = self.is_private = self.is_changed = self.is_unreadable = False
@@ -89,13 +94,20 @@ class Node:
             is_hidden = holder.is_of_library and (label.startswith("._") or "cache" in label)
             self.is_private = holder.is_private or is_hidden or label == _DISPATCH_CACHE
         self.checks: list[Seen | Callable[[], bool]] = []
-        self.records: list[object] = []
+        self.records: Records | None = None
         self.first: Any = None
         self.size = self.normal = 0
         try:
             self.kind = kind_for(value)
         except Exception:  # a library may raise anything
             self.kind, self.is_unreadable = kinds.SCRATCH, True
+        self.reference = watch.references.add(value, kinds.change_of(value, self.kind))
+        self.reference.label = self
+
+    @property
+    def value(self) -> Any:
+        """The object, or None if it has ended."""
+        return self.reference.get()
 
     @property
     def is_of_library(self) -> bool:
@@ -119,7 +131,9 @@ class Node:
         It leaves out the internals of libraries, which contain addresses, padding and timings.
         """
         value, kind = self.value, self.kind
-        if self.records or (isinstance(value, np.ndarray) and value.dtype.char == "T" and self.checks):
+        if self.records:
+            return self.records.digest
+        if isinstance(value, np.ndarray) and value.dtype.char == "T" and self.checks:
             return int(self.first)
         if isinstance(value, np.ndarray) and self.checks and isinstance(check := self.checks[0], SameArray):
             is_plain = not (self.is_private or value.dtype.hasobject or value.dtype.char in "gG")
@@ -146,15 +160,13 @@ class Node:
         if self.is_private:
             return False
         if kind is kinds.OBJECT:
-            now = self.public_attributes()
-            return list(now) != list(self.first) or any(now[name] is not self.first[name] for name in now)
+            return not self.watch.references.are_same(self.first, self.public_attributes())
         return not (self.is_of_library and isinstance(self.first, Pickled)) or self.first.has_other_arrays
 
-    def public_attributes(self) -> dict[str, object]:
-        """Return the attributes whose changes matter."""
-        is_open = not self.is_of_library
-        found = {name: one for name, one in lasting_attributes(self.value).items() if is_open or name[0] != "_"}
-        return found | {"__class__": type(self.value)}
+    def public_attributes(self) -> list[object]:
+        """Return the class, and the names and values of the attributes whose changes matter."""
+        is_open, attributes = not self.is_of_library, lasting_attributes(self.value).items()
+        return [type(self.value), *(part for item in attributes if is_open or item[0][0] != "_" for part in item)]
 
 
 class Pickled:
@@ -235,33 +247,68 @@ class ObjectWatch:
     ----------
     is_left_out
         Returns True for further objects that get no node.
-    by_attributes
-        Whether to follow the attributes of objects with ``__setstate__``, for a watch that restores nothing. Such a
-        watch also ends at the limit of depth, where any other raises `Unkeepable`.
+    task
+        The object from which all others are reached. Without one, the watch restores nothing: it holds its objects all
+        the time, follows the attributes of those with ``__setstate__``, and ends at the limit of depth, where any other
+        raises `Unkeepable`.
 
     Attributes
     ----------
-    paths, objects
-        The path of each node and record by its id, and the reverse.
     arrays
         The NumPy arrays and views that `add` has met, by path, until `take_arrays` is called.
+    met
+        The `known` objects that `add` has met. It is emptied when the program goes on.
     guard
         Returns True while no node has changed, apart from those that were already found.
     """
 
-    def __init__(self, is_left_out: Callable[[object], bool], *, by_attributes: bool = False) -> None:
-        self._is_left_out, self._by_attributes = is_left_out, by_attributes
+    def __init__(self, is_left_out: Callable[[object], bool], task: object = None) -> None:
+        self._is_left_out, self._by_attributes = is_left_out, task is None
         self.nodes: dict[str, Node] = {}
-        self.paths: dict[int, str] = {}
-        self.objects: dict[str, object] = {}
         self.arrays: dict[str, Any] = {}
         self.guard = Guard()
-        self._by_id: dict[int, Node] = {}
+        self.references = References(None if task is None else lambda: [{TASK: task}])
+        self.references.on_end = self._note_end
+        self.met: list[object] = []
+        self.references.until_let_go.append(self.met)
+        self._paths: dict[int, str] = {}
+        self._ended: list[Node] = []
         self._known = Tables()
 
+    @property
+    def paths(self) -> dict[int, str]:
+        """The path of each node by its id, and of each record that more than its holder refers to."""
+        self.references.hold()
+        return self._paths
+
+    def all_paths(self) -> dict[int, str]:
+        """Return `paths` with all records."""
+        return {id(value): path for path, value in self.objects().items()}
+
+    def objects(self) -> dict[str, object]:
+        """Return the objects of the nodes and their records by path."""
+        found = {path: node.value for path, node in self.nodes.items() if self._has_path(node)}
+        for node in self.nodes.values():
+            if node.records and node.checks:
+                found |= {f"{node.path}#{at}": one for at, one in enumerate(node.records.all())}
+        return found
+
+    def get(self, path: str) -> object:
+        """Return one item of `objects`, or None."""
+        if (node := self.nodes.get(path)) is not None:
+            return node.value if node.kind is not None or self._has_path(node) else None
+        holder, _, number = path.rpartition("#")
+        node = self.nodes.get(holder)
+        is_there = node and node.records and node.checks and number.isdigit() and int(number) < node.records.count
+        return node.records.all()[int(number)] if is_there else None  # type: ignore[union-attr]
+
+    def _has_path(self, node: Node) -> bool:
+        return self.paths.get(node.reference.address) is node.path
+
     def node_of(self, value: object) -> Node | None:
-        """Return the node of an object or of a record."""
-        return self._by_id.get(id(value))
+        """Return the node of an object, or of a record that has a path."""
+        path = self.paths.get(id(value))
+        return None if path is None else self.nodes.get(path) or self.nodes[path.rpartition("#")[0]]
 
     def add(self, roots: Mapping[str, object], known: Tables, *, kind: Kind | None = None) -> list[Node]:
         """Add the nodes for some roots, breadth first, and return them. With `kind`, that is the roots' kind."""
@@ -277,7 +324,7 @@ class ObjectWatch:
             if (node := self.node_of(value)) is not None:
                 node.holders += [holder] if holder and (node.kind in (None, kinds.TUPLE) or node.records) else []
             elif id(value) in known or (self._is_left_out(value) and not (kind and holder is None)):
-                continue
+                self.met += [value] if id(value) in known else []
             elif not is_transparent(value):
                 added.append(node := self._new(path, value, holder, label, None if holder else kind))
                 if node.depth > DEEPEST_STATE and self._by_attributes:
@@ -289,6 +336,10 @@ class ObjectWatch:
             elif (id(value), id(holder)) not in passed:
                 passed[id(value), id(holder)] = value
                 todo += ((shortened(path) + inner, part, holder, label) for inner, part in _within(value))
+        for node in () if self._by_attributes else added:
+            # The weak references in a set have another order in each process, so snapshots have copies of them.
+            if isinstance(node.value, weakref.ref) and node.holders and isinstance(node.holders[0].value, set):
+                del self._paths[id(node.value)]
         return added
 
     def take_arrays(self) -> Iterable[tuple[str, Any]]:
@@ -299,11 +350,11 @@ class ObjectWatch:
     def _new(self, path: str, value: object, holder: Node | None, label: str, kind: Kind | None) -> Node:
         while path in self.nodes:  # a cell and its content have the same label
             path += "'"
-        node = self.nodes[path] = self._by_id[id(value)] = Node(self, path, value, holder, label)
+        node = self.nodes[path] = Node(self, path, value, holder, label)
         is_plain = self._by_attributes and node.kind is kinds.REDUCED and builtin_type(type(value)) is object
         if kind or is_plain:
             node.kind, node.is_unreadable = kind or kinds.OBJECT, False
-        self.paths[id(value)], self.objects[path] = path, value
+        self._paths[id(value)] = path
         return node
 
     def _parts(self, node: Node, known: Tables) -> Parts:
@@ -312,12 +363,9 @@ class ObjectWatch:
             return ()
         if type(value) in (list, dict) and len(value) >= MANY_RECORDS:
             taken = Tables(self.paths, SCRATCH_OBJECTS, known)
-            node.records, seens, others, node.first = records_in(value, taken, form_of_class)
-            node.checks += seens if node.records else ()
-            self._by_id.update(dict.fromkeys(ids := list(map(id, node.records)), node))
-            self.paths.update(zip(ids, paths := list(_paths_of_records(node)), strict=True))
-            self.objects.update(zip(paths, node.records, strict=True))
-            return [(f"[#{at}]", one) for at, one in enumerate(others)]
+            records = Records(node.reference, node.path, taken, self._paths, form_of_class)
+            node.records, node.reference.has_records = records if records.count else None, True
+            return [(f"[#{at}]", one) for at, one in enumerate(records.others)]
         try:
             return _parts_of(value, kind)
         except Exception:  # a library may raise anything
@@ -339,51 +387,46 @@ class ObjectWatch:
 
     def update_guard(self) -> None:
         """Let `guard` cover the checks that the nodes have now."""
-        self.guard.reset([check for node in self.nodes.values() for check in node.checks])
+        checks = [check for node in self.nodes.values() for check in node.checks]
+        has_calls = not all(type(check) in _COMPILED for check in checks)  # these expect their objects to exist
+        self.guard.reset([self._has_all] * has_calls + checks)
+
+    def _has_all(self) -> bool:
+        self.references.hold()
+        return not self._ended
 
     @property
     def cost(self) -> int:
         """How long `guard` takes, as the number of bytes that could be hashed meanwhile."""
         checked = (node for node in self.nodes.values() if node.checks)
-        return sum(node.size + (0 if isinstance(node.checks[0], Seen | SameArray) else _CALL_BYTES) for node in checked)
+        return sum(node.size + (0 if isinstance(node.checks[0], _COMPILED) else _CALL_BYTES) for node in checked)
 
     def changed(self) -> list[Node]:
         """Return the nodes whose checks fail."""
+        self.references.hold()
         return [] if self.guard() else [node for node in self.nodes.values() if not Guard(node.checks)()]
 
     def stop(self, node: Node) -> None:
         """End the checks of a node that has changed. Its records, and an object without a kind, lose their paths."""
         node.is_changed, node.checks, node.first = True, [], None
-        for path, record in zip(_paths_of_records(node), node.records, strict=True):
-            if self.objects.pop(path, None) is not None:
-                del self.paths[id(record)], self._by_id[id(record)]
-        node.records = [None] * bool(node.records)
-        if node.kind is None:
-            self.paths.pop(id(node.value), None)
-            self.objects.pop(node.path, None)
+        if node.records:
+            node.records.forget()
+        if node.kind is None and self._has_path(node):
+            del self._paths[node.reference.address]
 
-    def unreferenced(self) -> list[Node]:
-        """Return the nodes whose objects only this watch keeps alive."""
-        return [node for node in self.nodes.values() if sys.getrefcount(node.value) <= self._references(node)]
+    def _note_end(self, reference: Reference) -> None:
+        if (node := reference.label) is not None:
+            self._ended.append(node)
+            node.kind = None
+            self.stop(node)
 
-    def _references(self, node: Node) -> int:
-        """Count those of the node, of `objects`, of a check, and of the caller's argument."""
-        return _UNUSED + (node.path in self.objects) + (bool(node.checks) and isinstance(node.checks[0], _HOLDING))
-
-    def release(self, node: Node) -> None:
-        """Forget a node, so that its object can be freed."""
-        node.kind = None
-        self.stop(node)
-        del self.nodes[node.path], self._by_id[id(node.value)]
-        node.value = None
-
-
-_HOLDING = Seen, SameArray
-_UNUSED = (lambda node: sys.getrefcount(node.value))(types.SimpleNamespace(value=[]))
-
-
-def _paths_of_records(node: Node) -> Iterator[str]:
-    return map(f"{node.path.replace('%', '%%')}#%d".__mod__, range(len(node.records)))
+    def take_ended(self) -> list[Node]:
+        """Forget the nodes whose objects the program has dropped, and return them."""
+        self.references.hold()
+        ended, self._ended = self._ended, []
+        for node in ended:
+            del self.nodes[node.path]
+        return ended
 
 
 def _within(value: Any) -> Parts:
@@ -406,11 +449,11 @@ def _parts_of(value: Any, kind: Kind) -> list[tuple[str, object]]:
 
 
 def _arm(node: Node, paths: Tables, digest: int | None) -> None:
-    value, kind, cls = node.value, node.kind, type(node.value)
+    value, kind, cls, references = node.value, node.kind, type(node.value), node.watch.references
     if form := normal_form_of(cls):
         node.normal = 0 if (normal := form.of(value)) is value else digest_in_normal_form(normal)
     if node.records:
-        node.size = 128 * len(node.records)
+        node.checks, node.size = [node.records], 128 * node.records.count
     elif (
         kind in _UNCHANGING
         or type(kind) is Kind
@@ -424,25 +467,23 @@ def _arm(node: Node, paths: Tables, digest: int | None) -> None:
         node.first, node.size = checksum(value.tolist()), value.nbytes
         node.checks = [lambda: bool(checksum(node.value.tolist()) == node.first)]
     elif kind is not None and isinstance(value, np.ndarray) and not kind.is_given:
-        node.checks, node.size = [SameArray(value, True, digest)], value.nbytes
-        node.first = value.copy() if value.dtype.hasobject else None  # keeps the items alive
+        node.checks, node.size = [SameArray(node.reference, True, digest)], value.nbytes
+        node.checks += [_parts_live(node)] if value.dtype.hasobject else []
         if cls is not np.ndarray and not isinstance(value, np.memmap):
             node.checks.append(Pickled(lambda: list(kind.parts(node.value)), paths))
     elif kind is not None and kind.is_tensor:
         node.first, node.size = _read_tensor(kind, value), kinds.size_of_data(value)
-        node.checks = [lambda: bool(_read_tensor(kind, node.value) == node.first)]
+        node.checks = [lambda: bool(_read_tensor(kind, node.value) == node.first), _parts_live(node)]
     elif kind is not None and (kind.items(value) is not None or cls in (types.FunctionType, types.CellType)):
-        is_object = kind is kinds.OBJECT
-        # `first` also keeps the values of slots and of a cell alive, of which a `Seen` has only the addresses.
-        node.first = _Attributes(node) if is_object else kind.content(value) if cls is types.CellType else None
+        node.first = references.frozen(node.public_attributes()) if kind is kinds.OBJECT else None
         items = value if isinstance(value, dict | list | set) else attributes_of(value)
-        node.checks, node.size = [Seen(value)], 64 + 16 * len(items)
+        node.checks, node.size = [Seen(node.reference)], 64 + 16 * len(items)
     elif kinds.is_data(value):
         node.first, node.size = checksum_of_data(value), kinds.size_of_data(value)
         node.checks = [lambda: bool(checksum_of_data(node.value) == node.first)]
     else:
         check = Pickled(partial(_content, node), paths)
-        node.first = _Attributes(node) if kind is kinds.OBJECT else check
+        node.first = references.frozen(node.public_attributes()) if kind is kinds.OBJECT else check
         node.checks, node.size = [check], check.size
         if not check():  # each pickle differs, so the object counts as changed, and its changes prove nothing
             node.checks, node.is_private = [bool], True
@@ -453,10 +494,10 @@ def _is_open(value: object) -> bool:
     return isinstance(value, types.FunctionType | threading.local)
 
 
-class _Attributes(dict[str, object]):
-    def __init__(self, node: Node) -> None:
-        super().__init__(node.public_attributes())
-        self.all = None if type(node.value).__dictoffset__ else attributes_of(node.value)
+def _parts_live(node: Node) -> Callable[[], bool]:
+    """Return the check that completes one which compares the addresses of an object's parts."""
+    references, parts = node.watch.references, node.kind.parts(node.value) if node.kind else ()
+    return partial(references.are_alive, references.frozen(part for _, part in parts))
 
 
 def _content(node: Node) -> object:

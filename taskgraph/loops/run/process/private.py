@@ -22,8 +22,8 @@ from typing import Any
 
 import numpy as np
 
+from taskgraph._native.state.checks import Seen, may_have_changed
 from taskgraph._native.state.interpreter import exchange
-from taskgraph._native.state.objects import Seen, may_have_changed
 from taskgraph.core.system.once import shared_logger
 from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError

@@ -443,7 +443,8 @@ def _namespaces(owner: Any) -> Iterator[tuple[object, Mapping[str, Any]]]:
     if issubclass(type(owner), type):
         yield from ((cls, vars(cls)) for cls in owner.__mro__[:-1])
     else:
-        yield owner, attributes_of(owner) if slots_of(type(owner)) else _own_attributes(owner) or {}
+        is_copied = slots_of(type(owner)) or is_of_program(type(owner).__module__)
+        yield owner, attributes_of(owner) if is_copied else _own_attributes(owner) or {}
     yield from ((cls, vars(cls)) for cls in type(owner).__mro__[:-1])
 
 

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from taskgraph._native.state.objects import Seen
+from taskgraph._native.state.checks import Seen
 from taskgraph.core.system.once import shared_logger
 from taskgraph.state.registry.attributes import is_found_by_name
 from taskgraph.state.registry.kind import Kind
