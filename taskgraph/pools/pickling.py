@@ -102,7 +102,14 @@ def _class_of_call(index: int) -> type:
     return _classes.get()[index]
 
 
+def _reduce_cached_property(value: cached_property[Any]) -> tuple[Any, ...]:
+    """Leave out the lock that it has in Python 3.11."""
+    return cached_property, (value.func,), {name: one for name, one in vars(value).items() if name != "lock"}
+
+
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    dispatch_table = cloudpickle.Pickler.dispatch_table.new_child({cached_property: _reduce_cached_property})
+
     def __init__(self) -> None:
         self._stream = io.BytesIO()
         super().__init__(self._stream, protocol=5)
