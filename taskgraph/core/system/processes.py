@@ -41,6 +41,11 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 _PIDFD_SEND_SIGNAL = 424
 _PIDFD_OPEN = 434
 _EXITING = 0x4  # PF_EXITING: set as soon as a process dies, long before its memory is freed and its pidfd fires
+_TRACKER = b".resource_tracker import main"
+"""In the command of the process by which multiprocessing or loky frees semaphores and shared memory.
+
+It does so when all their users have ended, and then exits. Killing it would leave them in ``/dev/shm``.
+"""
 _HIDDEN = -1
 """The start time of another user's process that the mount option ``hidepid`` keeps us from reading."""
 
@@ -302,11 +307,24 @@ def kill(process: Process, sig: int = signal.SIGKILL) -> bool:
 def kill_group(leader: Process) -> None:
     """Kill the process group of a rank that has ended, if it led one: launchers give each rank a group of its own.
 
-    Its children would live on, and the launcher would wait for them to close the rank's output.
+    Its children would live on, and the launcher would wait for them to close the rank's output. The caller is
+    spared, and so are resource trackers.
     """
     if Process.of(leader.pid) in (None, leader):  # the kernel does not reuse the id of a group that has members
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(leader.pid, signal.SIGKILL)
+        seen = {Process.current()}
+        while found := set(_members(leader.pid)) - seen:  # one may start another between the search and its death
+            seen |= found
+            for process in found:
+                with contextlib.suppress(OSError), open(f"/proc/{process.pid}/cmdline", "rb") as command:
+                    if _TRACKER not in command.read():
+                        kill(process)
+
+
+def _members(group: int) -> Iterator[Process]:
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with contextlib.suppress(OSError):  # it has ended
+            if os.getpgid(pid) == group and (process := Process.of(pid)):
+                yield process
 
 
 @contextlib.contextmanager

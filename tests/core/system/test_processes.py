@@ -9,10 +9,21 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
-from taskgraph.core.system.processes import Condition, Process, Watch, alive, ancestors, condition, kill, name
+from taskgraph.core.system.processes import (
+    Condition,
+    Process,
+    Watch,
+    alive,
+    ancestors,
+    condition,
+    kill,
+    kill_group,
+    name,
+)
 
 LIMIT_S = 20.0
 
@@ -60,6 +71,23 @@ def test_a_zombie_is_gone(child: subprocess.Popen[bytes]) -> None:
     os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)  # dead, not reaped
     assert condition(process) is Condition.GONE
     assert not kill(process, signal.SIGTERM) or not alive(process)
+
+
+def test_a_group_that_is_killed_leaves_no_semaphore() -> None:
+    source = """if True:
+        import multiprocessing, subprocess, time
+        lock = multiprocessing.get_context("spawn").Lock()
+        subprocess.Popen(["sleep", "60"])
+        print(lock._semlock.name[1:], flush=True)
+        time.sleep(60)
+    """
+    pipe = subprocess.PIPE
+    with subprocess.Popen([sys.executable, "-c", source], stdout=pipe, stderr=pipe, text=True, process_group=0) as rank:
+        semaphore = Path(f"/dev/shm/sem.{rank.stdout.readline().strip()}")
+        was_there = semaphore.exists()
+        kill_group(Process.of(rank.pid))
+        rank.communicate(timeout=LIMIT_S)  # the whole group has closed the pipes
+    assert was_there and not semaphore.exists()
 
 
 def test_a_pid_used_again_is_another_process(child: subprocess.Popen[bytes]) -> None:

@@ -15,7 +15,7 @@ import time
 from contextlib import closing, suppress
 from typing import NoReturn
 
-from taskgraph.core.system.processes import Process, all_processes, ancestors, kill, name
+from taskgraph.core.system.processes import Process, ancestors, kill_group, name
 from taskgraph.core.system.waiter.pmix import PmixClient
 from taskgraph.core.system.waiter.stage import Stage
 from taskgraph.notices import note_launchers, say
@@ -115,15 +115,9 @@ def _kill_orphans() -> None:
     # would keep mpirun from returning.
     # https://github.com/openpmix/prrte/blob/v3.0.14/src/mca/state/base/state_base_fns.c#L523
     #
-    # PRRTE makes each process that it starts the leader of a new group, whose id is therefore our pid. We cannot use
-    # killpg, because that would kill the waiter too.
+    # PRRTE makes each process that it starts the leader of a new group, whose id is therefore our pid.
     # https://github.com/openpmix/prrte/blob/v3.0.14/src/mca/odls/default/odls_default_module.c#L301
-    waiter = os.getpid()
-    for process in all_processes():
-        with suppress(OSError):  # it has ended, or belongs to another user
-            is_in_our_group = os.getpgid(process.pid) == waiter
-            if is_in_our_group and process.pid != waiter:
-                kill(process)
+    kill_group(Process.current())
 
 
 def _connect(library: str) -> PmixClient:
