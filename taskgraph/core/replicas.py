@@ -247,6 +247,7 @@ class Replicas(ReplicasBase):
         return committed_called
 
     def _load(self, replica: Replica, load: Callable[[Replica], Epoch]) -> Epoch:
+        self._context_of(replica)  # the state may refer to it, and to its channels
         self._runner.caller = replica.id
         if replica.attributes is None:
             committed_called = load(replica)
@@ -385,11 +386,19 @@ class Replicas(ReplicasBase):
 
     def _promote(self, replica: Replica, generation: Generation) -> None:
         """Make a replica the primary of its task in a generation."""
-        config = self._definition.config
         was_primary = replica.context is not None
         replica.framework.is_primary = True
-        if replica.context is None:
-            replica.context = QuickContext(
+        replica.context = self._context_of(replica)
+        replica.context._discard_composition()
+        self._all[replica.id] = replica
+        self.primaries.append(replica)
+        if generations_before(generation) and not was_primary:
+            self._call(replica, replica.task.became_primary)
+
+    def _context_of(self, replica: Replica) -> Context:
+        config, framework = self._definition.config, replica.framework
+        if framework._context is None:
+            framework._context = QuickContext(
                 replica.id,
                 config.num_tasks,
                 self._definition.linkages,
@@ -399,13 +408,8 @@ class Replicas(ReplicasBase):
                 partial(self._on_commit, replica.calls),
                 replica.log,
             )
-            replica.context._replicated = replica.framework._replicated_states
-        else:
-            replica.context._discard_composition()
-        self._all[replica.id] = replica
-        self.primaries.append(replica)
-        if generations_before(generation) and not was_primary:
-            self._call(replica, replica.task.became_primary)
+            framework._context._replicated = framework._replicated_states
+        return cast(Context, framework._context)
 
     def _make(self, task_id: TaskId, is_primary: bool, snapshots: RestoreSource) -> Replica:
         """Build a task and run its `init`, and declare it to the snapshots."""

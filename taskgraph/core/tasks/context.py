@@ -559,7 +559,9 @@ class Context:
             group = checked_group(kind, among, self._num_tasks)
         root = self._task_id(root, f"{kind}: root=") if "root" in (pattern.puts, pattern.gets) else None
         name = checked_operation(kind, op)[0] if pattern.joins == "op" else ""
-        collective = CollectiveId(kind, tag, group, root, name)
+        return self._ends_of(CollectiveId(kind, tag, group, root, name), op)
+
+    def _ends_of(self, collective: CollectiveId, op: object) -> CollectiveChannel:
         key = collective, op is max or op is min, None
         if key not in self._outbound:  # other arguments may have named it
             self._outbound[key] = self._maker.collective(collective, self._task)

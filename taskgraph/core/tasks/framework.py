@@ -350,6 +350,7 @@ class Framework:
         self._shared: set[str] = set()  # the names that were protected with ``shared=True``
         self._parts: SavedParts | None = None  # set by `tg.steps` and `tg.run`
         self._outside_epoch = OutsideEpoch(task_id, num_tasks, shutdown)  # `Task.ctx` between epochs
+        self._context: Any = None  # set by the engine before it restores or runs the task
 
     @property
     def device(self) -> Any:

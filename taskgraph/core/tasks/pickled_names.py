@@ -39,6 +39,7 @@ TABLE: tuple[tuple[str, str, str], ...] = (
     ("placeholder", "_native.messaging.comm.Placeholder", "_native.comm.Placeholder"),
     ("view or absent", "graph.attributes.pickles.view_of", ""),
     ("fill made", "graph.attributes.pickles.fill_made", ""),
+    ("context or channel", "graph.attributes.channels.kept", ""),
     ("call again", "state.registry.makers.call_again", ""),
     # What a program may have in its variables
     ("Comm", "loops.run.comm.communicator.Comm", "loop.comm.Comm"),

@@ -14,6 +14,8 @@ from typing import Any
 import numpy as np
 
 from taskgraph._native.state.checks import Tables
+from taskgraph.core.tasks.framework import Framework
+from taskgraph.graph.attributes.channels import reduce_kept
 from taskgraph.state.finding.entries import Missing
 from taskgraph.state.objects import kinds
 from taskgraph.state.objects.packed import Large, Packed
@@ -45,6 +47,7 @@ class _Pickler(StatePickler):
     """Saves None for a handle that an epoch has made. With `lost`, it does the same for what cannot be pickled."""
 
     lost: list[object] | None = None
+    framework: Framework
 
     def stand_in(self, value: Any) -> Any:
         return self.paths.get(id(value)) if id(value) in SCRATCH_OBJECTS else super().stand_in(value)
@@ -54,6 +57,8 @@ class _Pickler(StatePickler):
             made = super().reduce(value)
             is_view = made is not NotImplemented and value.base is not None and isinstance(made[1][0], np.ndarray)
             return (view_of, (made[0], *made[1])) if is_view and len(made) == 2 else made
+        if kept := reduce_kept(value, self.framework):
+            return kept
         if is_method_of_lost_handle(value, self.paths):
             return _NOTHING
         if _is_code_or_value(value):
@@ -130,6 +135,7 @@ def dump(
     value: object,
     paths: Tables,
     task: object,
+    framework: Framework,
     memory: Sequence[object],
     copies: Container[int] | None,
     on_adapted: Callable[[object], None],
@@ -144,7 +150,7 @@ def dump(
     def attempt(lost: list[object] | None, *, is_deep: bool) -> tuple[Packed, list[object]]:
         stream, large = io.BytesIO(), None if copies is None else list[Large]()
         pickler = _Pickler(stream, paths, task, large, memory, is_state=True, is_deep=is_deep)  # type: ignore[arg-type]
-        pickler.lost, pickler.copies = lost, copies
+        pickler.lost, pickler.copies, pickler.framework = lost, copies, framework
         pickler.first_finalizer = None if copies is None else first_finalizer
         pickler.dump(value)
         for one in pickler.adapted.values():

@@ -20,6 +20,7 @@ from taskgraph.core.tasks.task import Task
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.garbage import without_collections
 from taskgraph.graph.attributes import pickles
+from taskgraph.graph.attributes.channels import reduce_kept
 from taskgraph.graph.attributes.merge import Named, is_of_process, named_in, with_named
 from taskgraph.graph.attributes.process import ProcessState
 from taskgraph.graph.replicated import replicated_of
@@ -350,9 +351,10 @@ class TaskObjects:
         return content, cls, kind.hooks(value)
 
     def _is_gone(self, value: object) -> bool:
-        """Return whether a value is a handle that an epoch has made, such as a channel or a pool of threads."""
+        """Return whether a value is a handle that an epoch has made, and that no restore can make again."""
         is_known = is_value(value) or id(value) in self.watch.paths or id(value) in self.driver.paths
-        return not is_known and value is not self.framework and is_handle(value) and not pickles.is_renewed(value)
+        is_lost = not is_known and value is not self.framework and is_handle(value) and not pickles.is_renewed(value)
+        return is_lost and not reduce_kept(value, self.framework)
 
     def dump(self, value: object, copies: set[int] | None) -> tuple[Packed, list[object]]:
         """Pickle some contents with `pickles.dump`. They refer to the objects of `init` and of the driver by path."""
@@ -360,7 +362,9 @@ class TaskObjects:
         memory += (one for one in self.borrowed().values() if type(one) is np.ndarray or adapter_of(type(one)).arrays)
         paths = Tables(self.borrowed_paths(), self.watch.paths, self.driver.paths)
         try:
-            return pickles.dump(value, paths, self.task, memory, copies, self._try_adapter, self._first_finalizer)
+            return pickles.dump(
+                value, paths, self.task, self.framework, memory, copies, self._try_adapter, self._first_finalizer
+            )
         except (TaskgraphError, Unkeepable, MemoryError):
             raise
         except Exception as error:

@@ -212,7 +212,9 @@ def test_a_fault_takes_whom_it_names_and_the_result_is_that_of_a_run_without(
 def test_what_a_task_keeps_of_its_context_works_on_when_tasks_have_moved(mpirun, tmp_path, without, dead):
     proof, done = run(mpirun, tmp_path / "proof", kill_at(dead, 5), program=KEEPING)
     assert len(proof.ends) == 3, done
-    assert judge(without, proof) == (Comparison.RIGHT, ""), done
+    plain, _ = run(mpirun, tmp_path / "plain", program=KEEPING)  # its attributes are state, and the tree has others
+    assert judge(plain, proof) == (Comparison.RIGHT, ""), done
+    assert all(plain.states[task][0].digests["sums"] == one[0].digests["sums"] for task, one in without.states.items())
 
 
 LATE = """
