@@ -157,6 +157,9 @@ class ReplicatedState(SavedObjects):
     is_seeded = False
     stream: Any = None
 
+    def let_go(self) -> None:
+        """Do nothing. Called before each update."""
+
     def updated(self, result: object) -> None:
         """Do nothing. Called with the result of an update if there is one, or if the object is watched."""
 
