@@ -120,16 +120,16 @@ def pool(
     job = _PoolJob(name, options)
     claim_package(main, job._config)
 
-    def pack_initializer(as_released: bool) -> PackedCall | None:
+    def pack_initializer(**rules: Any) -> PackedCall | None:
         # Without `shares_files`, each host would take itself for that of the files.
-        series = CallSeries(0, CallOrigin(shares_files=False, as_released=as_released))
+        series = CallSeries(0, CallOrigin(shares_files=False, **rules))
         return None if initializer is None else series.pack(initializer, initargs, {}).call
 
     def salt_of(call: PackedCall | None) -> bytes:
         return digest_of(repr((job._config.seed, job._config.inputs, call and call.key[: KEY_DIGEST.stop])))
 
-    packed, is_stored = pack_initializer(False), job._config.checkpoint is not None
     load_adapters()
+    packed, is_stored = pack_initializer(), job._config.checkpoint is not None
     key = _key_of(job._config.seed if job._has_seed else None)
     generators = random_state.begin_job(seeds.is_seeded())
     program = PoolProgram(
@@ -147,7 +147,7 @@ def pool(
         keeps_outdated=job._config.resume == "keep",
         is_strict=bool(job._config.strict),
         salt=salt_of(packed),
-        released_salt=lambda: salt_of(pack_initializer(True)),
+        released_salt=lambda as_released: salt_of(pack_initializer(as_released=as_released, by_layout=True)),
         read_later=read_later(),
         library_settings=digests_of_libraries() if is_stored else {},
     )

@@ -82,7 +82,7 @@ class Bookkeeper:
         if changes and self._inherited:
             self._explain_outdated(listed(changes, "; "))
         return messages.ExecutorSetup(
-            self._released_salt if as_released else program.salt,
+            self._released_salt if records.by_layout else program.salt,
             records.width,
             program.is_strict,
             dict(records.files),
@@ -90,11 +90,12 @@ class Bookkeeper:
             self.seeds,
             program.read_later,
             as_released,
+            records.by_layout,
         )
 
     @cached_property
     def _released_salt(self) -> bytes:
-        return self._program.released_salt()
+        return self._program.released_salt(self.records.python is not None)
 
     @property
     def seeds(self) -> messages.PoolSeeds:

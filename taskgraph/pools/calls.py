@@ -61,7 +61,7 @@ class CallOrigin:
     ----------
     salt
         A digest of what all calls of the job depend on.
-    imported, as_released
+    imported, as_released, by_layout
         See `KeyPickler`.
     keep
         Returns a blob, given its digest and a buffer that may change later.
@@ -80,6 +80,7 @@ class CallOrigin:
     salt: bytes = b""
     imported: Collection[str] = ()
     as_released: bool = False
+    by_layout: bool = False
     keep: Callable[[int, Any], Any] = lambda digest, content: bytes(content)
     settings: Callable[[Iterable[Variable], Collection[str]], PackedCall] | None = None
     read_later: frozenset[Variable] = frozenset()
@@ -145,7 +146,7 @@ class CallSeries:
         self._count = 0
         self._function: CallPart | None = None
         self._may_be_outdated = False
-        self._arguments, self._digests = _Recent[CallPart](), _Recent[int]()
+        self._arguments, self._digests = _Recent[CallPart](), _Recent[Any]()
         self._arrays, self._mapped = _Recent[tuple[int, Any]](), _Recent[tuple[int, Any]]()
         self._linked: dict[tuple[CallPart, ...], CallPart] = {}
         self._namespaces: dict[int, Any] = {}
@@ -298,9 +299,10 @@ class CallSeries:
     def _key_pickler(self) -> KeyPickler:
         def digest(array: Any) -> int:
             travels = array in self._arrays or array in self._mapped  # those of an imported module do not
-            return self._blob(array)[0] if travels else self._digests.get(array, pickling.digest_of_array)
+            return self._blob(array)[0] if travels else int(once(array, pickling.digest_of_array))
 
-        return KeyPickler(digest, self._origin.imported, as_released=self._origin.as_released)
+        rules, once = self._origin, self._digests.get
+        return KeyPickler(digest, rules.imported, as_released=rules.as_released, by_layout=rules.by_layout, once=once)
 
     def _move_to_blob(self, part: CallPart) -> None:
         if isinstance(part.pickled, bytes) and len(part.pickled) >= pickling.LARGE_BYTES:

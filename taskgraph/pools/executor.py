@@ -64,6 +64,7 @@ class PoolExecutor(PoolMethods):
         self._origin = CallOrigin(
             salt=setup.salt,
             as_released=setup.as_released,
+            by_layout=setup.by_layout,
             imported=frozenset(own_modules()),
             read_later=setup.read_later,
             **origin,

@@ -7,6 +7,7 @@ difference merely repeats a call. The digest is that of a pickle, which is never
   are. File names and line numbers do not count.
 - A library's functions and classes count by their name and the library's version.
 - Whatever differs between processes is left out: the identity of strings, the order of sets, cloudpickle's class ids.
+- So is how equal values lie in memory: the order of an array, and whether an object is in its `NormalForm`.
 - So is what differs between versions of Python, as far as that is known. Earlier releases have hashed it.
 
 Checkpoints store these digests, so any change to what is hashed costs users their recorded results.
@@ -30,6 +31,7 @@ import cloudpickle
 import numpy as np
 import xxhash
 
+from taskgraph._native.state.checks import underlying
 from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.core.system.volatile import is_start_time
@@ -41,8 +43,14 @@ from taskgraph.pools.messages import Variable
 from taskgraph.pools.pickling import CACHED_FUNCTION, SCALARS, global_generator, is_importable, is_large_array, order_of
 from taskgraph.pools.traits import trait
 from taskgraph.state.cpython.names import globals_assigned, globals_read, modules_imported, read_by_module
+from taskgraph.state.objects.views import in_rows
+from taskgraph.state.registry.adapter import normal_form_of
+from taskgraph.state.registry.attributes import lasting_attributes
 from taskgraph.state.source import released_digests
 from taskgraph.state.source.classes import content_of_class, plain_annotations
+
+_MOST_COPIED = 1 << 36
+"""Earlier releases have copied a vast view, so they have no records with one of more bytes."""
 
 
 class _Code(NamedTuple):
@@ -80,6 +88,13 @@ def digest_of_numbers(value: object) -> bytes:
     return xxhash.xxh3_128_digest(pickle.dumps(value, 5) + b"[]")
 
 
+def _digest_of_rows(array: Any) -> int:
+    found = xxhash.xxh3_128()
+    for piece in in_rows(array, 1 << 22):
+        found.update(piece.data)
+    return found.intdigest()
+
+
 def _described_by(*content: object) -> tuple[Any, ...]:
     """Return a reduction that holds the content as its state, so that the content may refer back to the object."""
     return object, (), content
@@ -96,6 +111,10 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
         The program's modules that a function may import by itself, and whose variables the driver may have changed.
     as_released
         Whether to compute what earlier releases did, which holds only for this version of Python.
+    by_layout
+        Whether it counts how values lie in memory, as it does in the digests that earlier releases have stored.
+    once
+        Applies a costly function to an object, or returns the result that it has kept.
 
     Attributes
     ----------
@@ -112,11 +131,18 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
     """
 
     def __init__(
-        self, digest_of_array: Callable[[Any], int], imported: Collection[str] = (), *, as_released: bool = False
+        self,
+        digest_of_array: Callable[[Any], int],
+        imported: Collection[str] = (),
+        *,
+        as_released: bool = False,
+        by_layout: bool = False,
+        once: Callable[[Any, Callable[[Any], Any]], Any] = lambda value, compute: compute(value),
     ) -> None:
         self._hash = xxhash.xxh3_128()
         super().__init__(SimpleNamespace(write=self._hash.update), protocol=5)
         self._digest_of_array, self._imported, self._as_released = digest_of_array, imported, as_released
+        self._by_layout, self._once = by_layout or as_released, once
         self.words: set[str] = set()
         self._strings: set[str] = set()
         self._modules: dict[str, ModuleType] = {}
@@ -194,10 +220,10 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
                 return NotImplemented
             self.read.setdefault((value.__module__, value.__name__), value)
             return self._function(value) if cls is FunctionType else self._class(value)
-        if is_large_array(value):
-            return _described_by(repr(value.dtype), value.shape, order_of(value), self._digest_of_array(value))
-        if (cls is np.ndarray or issubclass(cls, np.number)) and value.dtype.kind in "biufc":
-            return _described_by(cls, f"{value.dtype.str}{value.shape}{order_of(value)}", value.tobytes())
+        if cls is np.ndarray or issubclass(cls, np.number) or is_large_array(value):
+            return self._array(value)
+        if not self._by_layout and (form := normal_form_of(cls)):
+            return _described_by(cls, sorted(lasting_attributes(self._once(value, form.of)).items()))
         if issubclass(cls, ModuleType):
             return self._module(value)
         if cls is CodeType:
@@ -211,6 +237,19 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if (content := CONTENTS.get((cls.__module__, cls.__name__))) is not None:
             return _described_by(cls, content(value))
         return global_generator(value) or self._object(value)
+
+    def _array(self, array: Any) -> Any:
+        dtype, order = array.dtype, order_of(array) if self._by_layout else "C"
+        items, place = underlying(array)
+        if place and not (self._by_layout and array.nbytes <= _MOST_COPIED):
+            return _described_by(repr(dtype), place, items if dtype.hasobject else self._digest_of_array(array))
+        if is_large_array(array):
+            is_as_sent = not place and order == order_of(array)
+            digest = self._digest_of_array(array) if is_as_sent else self._once(array, _digest_of_rows)
+            return _described_by(repr(dtype), array.shape, order, digest)
+        if dtype.kind in ("biufc" if self._by_layout else "biufcSUMm"):
+            return _described_by(type(array), f"{dtype.str}{array.shape}{order}", array.tobytes())
+        return self._object(array if self._by_layout else np.require(array, requirements=["C", "W"]))
 
     def _digest_of_code(self, code: CodeType) -> bytes:
         return released_digests.of_call(code) if self._as_released else digest_of_code(code).encode()

@@ -189,8 +189,8 @@ class ExecutorSetup(NamedTuple):
         What the random numbers follow from.
     read_later
         The variables that the script reads after the pool.
-    as_released
-        Whether the keys have to match those that an earlier release has recorded.
+    as_released, by_layout
+        Whether the keys have to match those that an earlier release has recorded (see `KeyPickler`).
     """
 
     salt: bytes
@@ -201,6 +201,7 @@ class ExecutorSetup(NamedTuple):
     seeds: PoolSeeds
     read_later: frozenset[Variable]
     as_released: bool = False
+    by_layout: bool = False
 
 
 class MainSetup(NamedTuple):

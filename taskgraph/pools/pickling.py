@@ -20,12 +20,14 @@ import cloudpickle
 import numpy as np
 import xxhash
 
+from taskgraph._native.state.checks import underlying
 from taskgraph.core.tasks.pickled_names import Unpickler, is_at_module_level, load_stored
 from taskgraph.core.tasks.stored_code import reduce_code
 from taskgraph.pools.generators import is_own_generator
 from taskgraph.pools.host_blobs import OpenBlob
 from taskgraph.pools.memmaps import PlaceInFile, lock_copy, place_of, reopen, stands_for_file
 from taskgraph.pools.plain_functions import are_plain, copy_plain
+from taskgraph.state.objects.views import reduce_array, view_in
 
 LARGE_BYTES = 32 << 10
 """An array or a pickle of this size becomes a blob, which is sent to each process once."""
@@ -54,8 +56,8 @@ def order_of(array: Any) -> Literal["C", "F"]:
 
 
 def bytes_of(array: Any) -> Any:
-    """Return the content of an array as a flat array of bytes, without a copy if possible."""
-    return array.ravel(order_of(array)).view(np.uint8)
+    """Return the content of an array as a flat array of bytes, without a copy if possible. See also `underlying`."""
+    return underlying(array)[0].ravel(order_of(array)).view(np.uint8)
 
 
 def digest_of_array(array: Any) -> int:
@@ -78,17 +80,17 @@ def _copy_of(blob: bytes | OpenBlob) -> Any:
     return blob.view() if isinstance(blob, OpenBlob) else bytearray(blob)
 
 
-def _array(digest: int, dtype: Any, shape: tuple[int, ...], order: Literal["C", "F"]) -> Any:
-    return np.ndarray(shape, dtype, _copy_of(_blobs.get()[digest]), order=order)
+def _array(digest: int, dtype: Any, shape: tuple[int, ...], order: Any) -> Any:
+    """Return the array of a blob. A vast view has its place in the `underlying` items instead of an order."""
+    memory, size = _copy_of(_blobs.get()[digest]), dtype.itemsize
+    if isinstance(order, str):
+        return np.ndarray(shape, dtype, memory, order="F" if order == "F" else "C")
+    items = np.frombuffer(memoryview(memory).toreadonly(), dtype)  # a write would change many elements
+    return view_in(items, order[0] * size, shape, [step * size for step in order[2]], dtype)
 
 
 def _mapped_array(
-    place: PlaceInFile | None,
-    strides: tuple[int, ...],
-    digest: int,
-    dtype: Any,
-    shape: tuple[int, ...],
-    order: Literal["C", "F"],
+    place: PlaceInFile | None, strides: tuple[int, ...], digest: int, dtype: Any, shape: tuple[int, ...], order: Any
 ) -> Any:
     array = place and reopen(place, dtype, shape, strides)
     return lock_copy(_array(digest, dtype, shape, order)) if array is None else array
@@ -123,6 +125,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return marshal.loads, (marshal.dumps(value),)
         if type(value) is CACHED_FUNCTION and not is_importable(value):
             return _cached, (value.__wrapped__, value.cache_parameters())
+        if type(value) is np.ndarray and underlying(value)[1]:
+            return reduce_array(value)
         return global_generator(value) or super().reducer_override(value)
 
 
@@ -179,7 +183,7 @@ class CallPickler(_Pickler):
         writes_to_file = stands_for_file(value)
         if is_large_array(value) or writes_to_file:
             digest, self.blobs[digest] = self._blob_of_array(value)
-            layout = digest, value.dtype, value.shape, order_of(value)
+            layout = digest, value.dtype, value.shape, underlying(value)[1] or order_of(value)
             if not writes_to_file:
                 return _array, layout
             self.contents.mapped.append((value, digest))

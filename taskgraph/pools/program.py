@@ -57,7 +57,7 @@ class PoolProgram:
     salt
         A digest of what all calls depend on: the seed, the inputs and the initializer.
     released_salt
-        Returns the same as earlier releases have computed it.
+        Returns the same as earlier releases have computed it, given `as_released` of `KeyPickler`.
     read_later
         The variables that the script reads after the pool.
     library_settings
@@ -76,7 +76,7 @@ class PoolProgram:
     is_strict: bool
     is_stored: bool
     salt: bytes
-    released_salt: Callable[[], bytes]
+    released_salt: Callable[[bool], bytes]
     read_later: frozenset[Variable]
     library_settings: dict[str, str]
 

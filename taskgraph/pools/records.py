@@ -94,6 +94,8 @@ class RecordedResults(SavedObjects):
     python
         The version of Python to which the keys are tied, since an earlier release has begun them. It is empty if that
         is not known. None: they hold under any version.
+    by_layout
+        Whether the keys depend on how values lie in memory, since an earlier release has begun them.
     entropy
         The seed of a job whose program has chosen none. None: an earlier release has begun the job, whose calls follow
         ``seed=`` alone.
@@ -117,6 +119,7 @@ class RecordedResults(SavedObjects):
         self.settings: dict[str, str] = {}
         self.entropy: int | None = None
         self.python: str | None = None
+        self.by_layout = False
         self.result = self.passed = b""
         self.run = self._resumed_after = 0
         self.is_saved = True
@@ -133,7 +136,7 @@ class RecordedResults(SavedObjects):
         """Prepare for a run of ``main`` in this process."""
         self._is_in_use, self._expendable = True, None
         self.run += 1
-        self.python = self.python if self._offsets else None
+        self.python, self.by_layout = (self.python, self.by_layout) if self._offsets else (None, False)
         in_use = {record.key[KEY_TRAITS] for record in self}
         self.traits = {key: traits for key, traits in self.traits.items() if key in in_use}
 
@@ -258,6 +261,7 @@ class RecordedResults(SavedObjects):
             "settings": self.settings,
             "entropy": self.entropy,
             "python": self.python,
+            "by_layout": self.by_layout,
             "run": self.run,
             "resumed_after": self._resumed_after,
             "passed": self.passed.hex(),
@@ -274,7 +278,7 @@ class RecordedResults(SavedObjects):
         self._clear()
         self.width, self.sources, self.result = header["width"], header["sources"], bytes(parts[1])
         self.settings, self.entropy = header.get("settings", {}), header.get("entropy")
-        self.python = header.get("python", "")
+        self.python, self.by_layout = header.get("python", ""), header.get("by_layout", True)
         stored = np.frombuffer(parts[3], np.uint8)
         if header["format"] == 1:
             self._convert(stored.data[: header["used"]])

@@ -114,7 +114,7 @@ class Setter:
             pickler.dump(value)
             pickled = stream.getvalue()
         described = (pickled if id(value) in self._constants else value) if pickled else type(value).__name__
-        self._copies[key] = _Copy(KeyPickler(digest_of_array).digest(described), pickled, value)
+        self._copies[key] = _Copy(KeyPickler(digest_of_array, by_layout=True).digest(described), pickled, value)
         return self._copies[key]
 
     @cached_property

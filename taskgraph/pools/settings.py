@@ -82,7 +82,7 @@ def _digest(value: object, *, as_released: bool = False) -> bytes:
         return b""
     if type(value) in (bool, float, type(None)) or (type(value) is int and abs(value) < 1 << 64):
         return repr(value).encode()
-    return _SettingHasher(digest_of_array, as_released=as_released).digest(value)
+    return _SettingHasher(digest_of_array, as_released=as_released, by_layout=True).digest(value)
 
 
 class _SettingPickler(CallPickler):

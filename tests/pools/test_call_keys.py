@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import json
 import os
 import sys
 from types import ModuleType, SimpleNamespace
@@ -10,14 +11,19 @@ from unittest import mock
 
 import numpy as np
 import pytest
+import scipy.sparse
 import xxhash
 from hypothesis import given
 from hypothesis import strategies as st
 
 from taskgraph.pools.calls import CallOrigin, CallSeries, digest_of, unpack
-from taskgraph.pools.keys import digest_of_numbers
+from taskgraph.pools.keys import KeyPickler, digest_of_numbers
 from taskgraph.pools.messages import KEY_DIGEST
+from taskgraph.pools.pickling import ResultPickler, digest_of_array, load_result
+from taskgraph.pools.records import RecordedResults
 from taskgraph.pools.sources import ImportWatch, compare
+from taskgraph.state.registry.adapter import load_adapters
+from tests.graph.test_equal_values import VAST, loaded, with_flipped_bit, within_wider
 from tests.helpers.pooled import alone
 
 SCRIPT = """
@@ -217,3 +223,58 @@ def test_another_process_computes_the_same_key(tmp_path, source):
 
     first, other = keys("1", "0", "1")
     assert [first] == keys("2", "0") != [other]
+
+
+# ---- equal values ----
+
+
+@pytest.mark.parametrize("side", [3, 100])
+@pytest.mark.parametrize("dtype", ["f8", "U3", "M8[s]", "i4,f4", "O"])
+def test_the_key_of_an_array_does_not_depend_on_its_memory(side, dtype):
+    array = np.arange(side * side).reshape(side, side).astype(dtype)
+    ways = np.copy, np.asfortranarray, within_wider, *([] if dtype == "O" else [loaded])
+    assert {key(print, way(array)) for way in ways} == {key(print, array)} != {key(print, array.T)}
+
+
+@pytest.mark.parametrize("size", [5, 5000])
+def test_the_key_of_a_matrix_does_not_depend_on_the_order_of_its_indices(size):
+    load_adapters()
+    matrix = scipy.sparse.csr_array((np.arange(1.0, size + 1), np.arange(size)[::-1], [0, size]))
+    unsorted = key(print, matrix)
+    assert matrix.indices[0] == size - 1
+    matrix.sum_duplicates()
+    assert unsorted == key(print, matrix) != key(print, 2 * matrix)
+    matrix.resize(1, size + 1)
+    assert key(print, matrix) != unsorted
+
+
+def test_a_job_of_a_release_keeps_its_keys_as_long_as_it_has_records():
+    def saved_and_loaded(records, *without):
+        header, *parts = records.save()[0]
+        header = {name: one for name, one in json.loads(header).items() if name not in without}
+        (records := RecordedResults(1 << 20, 2, hash)).load([json.dumps(header).encode(), *parts])
+        records.begin()
+        return records
+
+    empty, filled = (RecordedResults(1 << 20, 2, hash) for _ in range(2))
+    filled.add(CallSeries().pack(print, (), {}).call.key, b"result")
+    assert not saved_and_loaded(filled).by_layout and not saved_and_loaded(empty, "by_layout").by_layout
+    assert saved_and_loaded(saved_and_loaded(filled, "by_layout")).by_layout
+
+
+def test_keys_by_layout_are_those_that_releases_have_stored():
+    arrays = [np.arange(side * side, dtype=float).reshape(side, side).T for side in (3, 100)]
+    arrays.append(np.broadcast_to(np.arange(1024.0), (33_000, 1024)))
+    assert KeyPickler(digest_of_array, by_layout=True).digest(arrays).hex() == "65bcc0ad3ba925c57fae57dce59477d4"
+
+
+@pytest.mark.parametrize(
+    "make", [*VAST.values(), lambda memory: np.broadcast_to(memory[-9:].astype(object), (10**11, 9))], ids=[*VAST, "O"]
+)
+def test_a_vast_view_travels_and_counts_by_its_memory(make):
+    view, other = make(memory := np.arange(100_000.0)), make(with_flipped_bit(memory, 99_999))
+    call, _ = unpack(CallSeries().pack(lambda one: (one, view), [other], {}).call)
+    for arrived, sent in zip(load_result(ResultPickler([]).dumps(call()), []), (other, view), strict=True):
+        assert (arrived.shape, arrived[7, 5], arrived[-1, -1]) == (sent.shape, sent[7, 5], sent[-1, -1])
+    assert key(print, make(memory.copy())) == key(print, view)
+    assert len({key(print, one) for one in (view, other, view[:, ::-1], view[1:])}) == 4
