@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import torch
 
 from taskgraph.core.protocol.paths import listed
-from taskgraph.training.holders import digest_of
+from taskgraph.training.holders import STORED_VERSIONS, digest_of
 
 _OF_BATCH_NORM = "running_mean", "running_var", "num_batches_tracked"
 
@@ -95,9 +95,9 @@ def unpack(packed: PackedBuffers) -> dict[str, Any]:
     return buffers
 
 
-def digests_of(buffers: Mapping[str, Any]) -> dict[str, int]:
+def digests_of(buffers: Mapping[str, Any], version: int = STORED_VERSIONS[0]) -> dict[str, int]:
     """Return the digests of a task's buffers, without those of BatchNorm, which have no effect on training."""
-    return {name: digest_of(buffer) for name, buffer in buffers.items() if not name.endswith(_OF_BATCH_NORM)}
+    return {name: digest_of(one, version=version) for name, one in buffers.items() if not name.endswith(_OF_BATCH_NORM)}
 
 
 def differs_only_at_end(one: Any, other: Any, length: int) -> bool:

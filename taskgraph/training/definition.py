@@ -31,7 +31,7 @@ from taskgraph.training.audit import TrainerAudit
 from taskgraph.training.buffers import digests_of
 from taskgraph.training.environment import advice_on_devices, advice_on_modes, device_use
 from taskgraph.training.handover import Handover
-from taskgraph.training.holders import digest_of
+from taskgraph.training.holders import STORED_VERSIONS, digest_of
 from taskgraph.training.learner import Learner
 from taskgraph.training.objective import Objective
 from taskgraph.training.process import TrainingProcess
@@ -90,12 +90,12 @@ class TrainerDefinition(GraphDefinition):
         if attempt and attempt.job == identity_of(config):  # with half-trained objects, whose changes are no edits
             self._began, self._objective, self._resumer.applies_edits = attempt.began, attempt.objective, False
         elif config.checkpoint is not None or config.supervised is not None:
-            weights = digest_of(training.parameters.by_name)
-            self._began = TrialStart(weights, *settings.digests())._asdict()
+            weights = [digest_of(training.parameters.by_name, version=one) for one in STORED_VERSIONS]
+            buffers = [checksum(sorted(digests_of(training.buffers.of_model(), at).items())) for at in STORED_VERSIONS]
+            self._began = TrialStart(weights[0], *settings.digests())._asdict() | {_BUFFERS: buffers[0]}
             self._began[_LENGTHS] = settings.digests(without="model")[1]
             self._began |= {_SETTING + path: digest for path, digest in settings.of_optimizers().items()}
-            self._began[_BUFFERS] = checksum(sorted(digests_of(training.buffers.of_model()).items()))
-            self._objective = Objective(process.recipe, trainer, weights)
+            self._objective = Objective(process.recipe, trainer, weights, buffers)
             self._began |= self._objective.digests()
 
     def _build_learner(self, task_id: TaskId) -> Learner:
@@ -140,8 +140,8 @@ class TrainerDefinition(GraphDefinition):
         if (began.rates, saved[lengths]) not in ((own.rates, self._began[lengths]), released):
             named = [key for key in differing(saved, self._began, only_common=True) if key.startswith(_SETTING)]
             parts += named or ["a setting of its model or its state"]
-        drawn = ["its first weights"] if own.weights != began.weights else []
-        drawn += [_BUFFERS] if saved.get(_BUFFERS, self._began[_BUFFERS]) != self._began[_BUFFERS] else []
+        drawn = ["its first weights"] if began.weights not in self._objective.weights else []
+        drawn += [_BUFFERS] if saved.get(_BUFFERS, self._began[_BUFFERS]) not in self._objective.buffers else []
         return TaskDifferences(tuple(parts), tuple(drawn))
 
     def joined(self, ranks: JoinedRanks) -> None:

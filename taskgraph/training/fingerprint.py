@@ -71,17 +71,17 @@ class Fingerprint:
         The objects by name.
     scan
         Their scan.
-    extra
-        Further values that count.
+    extras
+        Further values that count, in each form that a checkpoint may have. The first is the one to store.
     """
 
-    def __init__(self, roots: Mapping[str, object], scan: Scan, rules: FingerprintRules, extra: object = None) -> None:
+    def __init__(self, roots: Mapping[str, object], scan: Scan, rules: FingerprintRules, *extras: object) -> None:
         functions = [function for function in scan.functions if function.__name__ not in _NOT_OF_STEPS]
         self._rules, self._words, self._steady = rules, _words_in(functions), SteadyTexts()
         self._functions = functions
         values = [*roots.items(), *(item for holder in scan.holders for item in self._values_in(holder))]
         values += [(function.__name__, function) for function in functions]
-        self._texts = [("", repr(extra)), *self._texts_of(values)]
+        self._texts, self._extras = list(self._texts_of(values)), [*map(repr, extras or [None])]
 
     def _values_in(self, holder: Holder) -> Iterator[tuple[str, object]]:
         # A list counts where it is held, as does a Counter such as the milestones of a schedule.
@@ -103,26 +103,26 @@ class Fingerprint:
                     if self._rules.counts(leaf_path, leaf) and (text := _text_of(leaf)):
                         yield leaf_path, leaf if type(leaf) is int and self._rules.may_be_length(leaf_path) else text
 
-    def _of_values(self, numbers_of: Callable[[CodeType], list[object]]) -> dict[str, int]:
+    def _of_values(self, numbers_of: Callable[[CodeType], list[object]], extra: int) -> dict[str, int]:
         """Return the digests of the values. These include the numbers in functions whose bodies do not count."""
         bare = () if self._rules.has_code else self._functions
         found = [*self._texts, *self._texts_of((f"the numbers in {f.__name__}", numbers_of(f.__code__)) for f in bare)]
-        texts = {(path, text) for path, text in found if isinstance(text, str)}
+        texts = {(path, text) for path, text in found if isinstance(text, str)} | {("", self._extras[extra])}
         lengths = {path: length for path, length in found if isinstance(length, int)}
         return {_VALUES: checksum((sorted(texts), sorted(lengths)))} | {_LENGTH + at: lengths[at] for at in lengths}
 
-    def digests(self) -> dict[str, int]:
+    def digests(self, extra: int = 0) -> dict[str, int]:
         """Return what a checkpoint stores."""
         own = (one for one in self._functions if self._rules.has_code and not is_of_library(one))
         digests = sorted({digest_of_code(one.__code__) for one in own})
-        return self._of_values(numbers_in) | {
+        return self._of_values(numbers_in, extra) | {
             _SYNTAX: checksum([one for one in digests if not python_of(one)]),
             _BYTECODE: checksum([one for one in digests if python_of(one)]),
         }
 
     def _as_released(self) -> dict[str, int]:
         codes = [one.__code__ for one in self._functions if self._rules.has_code]
-        return self._of_values(released_digests.numbers_in) | {
+        return self._of_values(released_digests.numbers_in, -1) | {
             f"code in Python {PYTHON}": checksum(sorted(set(map(released_digests.of_function, codes)))),
             f"sets of the code in Python {PYTHON}": checksum(
                 sorted(filter(None, map(released_digests.sets_in, codes)))
@@ -131,7 +131,8 @@ class Fingerprint:
 
     def matches(self, saved: Mapping[str, int]) -> bool:
         """Return whether the `digests` of an earlier job are those of the same experiment."""
-        forms = [self.digests()] if _SYNTAX in saved or f"code in Python {PYTHON}" not in saved else []
+        is_recent = _SYNTAX in saved or f"code in Python {PYTHON}" not in saved
+        forms = [self.digests(extra) for extra in range(len(self._extras)) if is_recent]
         forms += [] if _SYNTAX in saved else [self._as_released()]
         return any(all(saved.get(key, own) == own for key, own in form.items()) for form in forms)
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from taskgraph.state.comparing.contents import Cache, ContentReader
+from taskgraph.state.comparing.contents import VERSION, Cache, ContentReader
 from taskgraph.state.finding.digest import checksum
 from taskgraph.state.objects import environment
 from taskgraph.state.registry.attributes import class_data
@@ -19,12 +19,14 @@ from taskgraph.state.registry.attributes import class_data
 UNSET: Any = object()
 """The value of a key that a holder does not have."""
 PLAIN = bool, int, float, complex, str, bytes, type(None), np.generic
+STORED_VERSIONS = VERSION, 4
+"""The versions of the digests that a checkpoint may have, the current one first. It does not name its own."""
 _SAMPLE = 1024
 
 
-def digest_of(value: object, *, only_arrays: bool = False) -> int:
+def digest_of(value: object, *, only_arrays: bool = False, version: int = VERSION) -> int:
     """Return a digest of all that a value leads to, which is the same in every process. Large data is sampled."""
-    reader = ContentReader(complete=False, summary=lambda _: None, summarized=(), cache=Cache())
+    reader = ContentReader(complete=False, summary=lambda _: None, summarized=(), cache=Cache(), version=version)
     kinds = np.ndarray | torch.Tensor if only_arrays else object
     return checksum(sorted((path, digest) for path, part, digest in reader.by_path(value) if isinstance(part, kinds)))
 

@@ -14,7 +14,7 @@ from types import FunctionType, MethodType
 from taskgraph.state.finding.digest import checksum
 from taskgraph.state.registry.adapter import libraries
 from taskgraph.training.fingerprint import Fingerprint, FingerprintRules
-from taskgraph.training.holders import ArrayCopy, digest_of
+from taskgraph.training.holders import STORED_VERSIONS, ArrayCopy, digest_of
 from taskgraph.training.recipe import Recipe
 from taskgraph.training.scan import Scan
 
@@ -46,30 +46,33 @@ class Objective:
 
     Parameters
     ----------
-    weights
-        A digest of the initial weights. They count only if the script has seeded PyTorch, as do the arrays of the loss.
+    weights, buffers
+        Digests of their initial values, for each of the `STORED_VERSIONS`. The weights count only if the script has
+        seeded PyTorch, as do the arrays of the loss.
     """
 
-    def __init__(self, recipe: Recipe, trainer: object, weights: int) -> None:
-        self._steps = recipe.steps
+    def __init__(self, recipe: Recipe, trainer: object, weights: list[int], buffers: list[int]) -> None:
+        self._steps, self.weights, self.buffers = recipe.steps, weights, buffers
         stops = {id(one) for one in (trainer, recipe.model, recipe.data, *recipe.optimizers, *recipe.schedules)}
 
-        def part(roots: Mapping[str, object], rules: FingerprintRules, extra: object = None) -> Fingerprint:
-            return Fingerprint(roots, Scan({}, roots, stops - set(map(id, roots.values()))), rules, extra)
+        def part(roots: Mapping[str, object], rules: FingerprintRules, *extras: object) -> Fingerprint:
+            return Fingerprint(roots, Scan({}, roots, stops - set(map(id, roots.values()))), rules, *extras)
 
         model, loss = {"model": recipe.model}, {"loss": recipe.loss}
-        scan, arrays = Scan(model, loss, stops - {id(recipe.model)}), None
+        scan, arrays = Scan(model, loss, stops - {id(recipe.model)}), []
         if libraries.generators["torch"].is_seeded():
-            copies = (one for one in scan.holders if isinstance(one, ArrayCopy) and not one.is_saved)
-            arrays = weights, sorted(digest_of(one.found) for one in copies)
+            copies = [one.found for one in scan.holders if isinstance(one, ArrayCopy) and not one.is_saved]
+            for version, digest in zip(STORED_VERSIONS, weights, strict=True):
+                arrays.append((digest, sorted(digest_of(one, version=version) for one in copies)))
         sampler = recipe.sampler
         data = {"data": recipe.data, "collate": recipe.collate, "sampler": sampler and sampler.source}
-        samples = digest_of(recipe.data, only_arrays=True), sampler and checksum(sampler.indices(0).tobytes())
+        order = sampler and checksum(sampler.indices(0).tobytes())
+        samples = [(digest_of(recipe.data, only_arrays=True, version=one), order) for one in STORED_VERSIONS]
         schedules = {f"schedule[{at}]": one for at, one in enumerate(recipe.schedules)}
         callbacks = {"after_step": recipe.after_step, "after_eval": recipe.after_eval, "state": recipe.state}
         self._parts = {
-            "model or loss": Fingerprint(model | loss, scan, _OF_LOSS, arrays),
-            "data": part(data, _OF_DATA, (recipe.batches.samples, samples)),
+            "model or loss": Fingerprint(model | loss, scan, _OF_LOSS, *arrays),
+            "data": part(data, _OF_DATA, *[(recipe.batches.samples, one) for one in samples]),
             "schedule": part(schedules, _OF_SCHEDULES),
             "callbacks": part(callbacks, _OF_CALLBACKS),
         }

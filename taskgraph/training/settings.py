@@ -81,7 +81,7 @@ class ScriptSettings:
         self.recorded = json.dumps({path: setting.text for path, setting in self._settings.items()} | self._buffers)
 
     def _digests_of_buffers(self) -> dict[str, str]:
-        buffers = digests_of(self._training.buffers.of_model())
+        buffers = digests_of(self._training.buffers.of_model(), version=4)  # as in all checkpoints
         return {_BUFFER + name: f"{digest:x}" for name, digest in buffers.items()}
 
     def _find(self) -> Iterator[tuple[str, _Setting]]:

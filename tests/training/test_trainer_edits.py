@@ -94,6 +94,20 @@ class Script:
         return self.loop(self.steps - step)
 
 
+@pytest.mark.parametrize(("first", "version", "second"), [("C", 5, "F"), ("F", 5, "C"), ("F", 4, "F")])
+def test_equal_data_is_resumed_in_any_order_and_stored_digests_keep_their_meaning(tmp_path, first, version, second):
+    def train(order, stop_at=None):
+        with mock.patch(f"{__name__}.DATA", torch.from_numpy(DATA.numpy().copy(order))):
+            return Script(steps=4).train(tmp_path, stop_at, resume="require" if stop_at is None else "never")
+
+    with (
+        mock.patch("taskgraph.training.objective.STORED_VERSIONS", (version, 4)),
+        mock.patch("taskgraph.training.definition.STORED_VERSIONS", (version, 4)),
+    ):
+        train(first, stop_at=2)
+    assert train(second).made[0] > 2
+
+
 def assert_same(one, other):
     torch.testing.assert_close(one.model.state_dict(), other.model.state_dict(), rtol=0, atol=1e-10)
 

@@ -183,7 +183,7 @@ class ContentReader:
         not be listed.
     version
         The `VERSION` of the stored digests that the result will be compared with. Readers that share a cache must use
-        the same version. The default is that of the trainer's checkpoints, which name none.
+        the same version.
     marks_internals
         Whether the internals of libraries' objects get separate digests, under paths that end in `INTERNAL`. If
         `complete` is False, `_Counters` get such separate digests in any case.
@@ -200,7 +200,7 @@ class ContentReader:
         summary: Callable[[Any], int | None],
         summarized: Sequence[Collection[int]],
         cache: Cache,
-        version: int = 4,
+        version: int = VERSION,
         marks_internals: bool = False,
         skips_noise: bool = False,
     ) -> None:
