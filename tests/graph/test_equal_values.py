@@ -7,6 +7,7 @@ import signal
 import time
 from itertools import product
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -219,6 +220,18 @@ def test_a_task_that_is_built_again_must_load_the_same_numbers(made):
         program.with_line("self.x[777, 1] += os.path.exists('cache')").rehearsed(strict=False)
 
 
+@pytest.mark.parametrize(
+    "views",
+    ["(t := np.asfortranarray(t) if os.path.exists('cache') else t)[:-1], t[1:]", "cached([t[:-1], t[1:]])"],
+)
+def test_overlapping_views_that_lie_differently_are_refused(views):
+    program = Program(f"t = numbers(30, 4); self.x, self.y = {views}", "return self.y[epoch, 1]", CACHE)
+    program.stop()
+    Path("cache").touch()
+    with pytest.raises(tg.UsageError, match="Build it as the saved run did"):
+        program.resume()
+
+
 class Variables(LoopState):
     def __init__(self, made, way, flaw=0):
         names = {"np": np, "N": 140_000, "numbers": lambda *shape: np.arange(np.prod(shape)).reshape(shape).copy()}
@@ -246,6 +259,16 @@ def test_a_loop_goes_on_whether_its_setup_computes_or_loads(made, ways):
     if made != "parts of one table" or ways[0] is loaded:  # otherwise x is saved along with y
         with pytest.raises(Unkeepable, match="different after the restart"):
             Variables(made, ways[1], flaw=1).restore(saved, needs_all=True)
+
+
+def test_a_loop_refuses_overlapping_views_that_lie_differently():
+    made = "[(table := numbers(N, 4).copy({!r}))[:-1], table[1:]]"
+    with mock.patch.dict(MADE, {order: made.format(order) for order in "CF"}):
+        first, second = Variables("C", np.asarray), Variables("F", np.asarray)
+    first.take()
+    first.held["y"] += 1
+    with pytest.raises(tg.UsageError, match="Build it as the saved run did"):
+        second.restore(first.take(), needs_all=True)
 
 
 def test_vast_views_and_deep_tuples_are_restored():

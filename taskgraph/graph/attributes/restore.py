@@ -125,8 +125,9 @@ def _compare(objects: TaskObjects, own: Mapping[str, int], saved: Mapping[str, i
         raise _refusal(
             objects,
             f"init has built {root} differently than before, and no snapshot has it, since it never changed",
-            "Build it from a seed and from constant files, or protect it. If the result does not depend on "
-            f"it, write tg.scratch({root}). To go on after that, or with the new data, pass resume='changed'",
+            "Build it from a seed and from constant files, or protect it. If a cache file has come or gone, undo that. "
+            f"If the result does not depend on it, write tg.scratch({root}). To go on after that, or with the new "
+            "data, pass resume='changed'",
         )
 
 
