@@ -8,6 +8,7 @@ home=$(realpath "$1")
 TESTS=(
     tests/state/test_{internals,liveness,corpus,writes}.py
     tests/loops/run/test_{purity,loop_generators,loop_yields,loop_variables,loop_kills}.py
+    tests/graph/test_lifetimes.py
     tests/loops/steps/test_survival.py
     tests/native/test_{atoms,sets,memory}.py
     tests/core/engine/test_same_everywhere.py
