@@ -16,6 +16,7 @@ import taskgraph as tg
 from taskgraph._native.state.instances import attributes_in, set_inline
 from taskgraph.state.comparing import contents
 from tests.helpers.graph_programs import Program, forget_programs, wrong_after_kill, wrong_after_resume
+from tests.helpers.program_runs import end_program
 from tests.helpers.scripts import run, stopped_and_resumed, write
 
 pytestmark = pytest.mark.usefixtures("in_own_folder")
@@ -195,6 +196,13 @@ def test_an_array_can_still_be_resized():
     assert program.run() == program.plain()
 
 
+def test_a_job_that_has_ended_keeps_nothing_alive():
+    reference = weakref.ref(as_graph(lambda: Nests([("array", [], STEPS)])).nests[0])
+    end_program()
+    gc.collect()
+    assert reference() is None
+
+
 MORTAL = """
     import weakref
 
@@ -235,6 +243,11 @@ MORTALS = {
         "for one in self.all: weakref.finalize(one, self.ends.append, one.n)",
         "self.all = [*self.all[1:], Cell(epoch)]; weakref.finalize(self.all[-1], self.ends.append, 10 * epoch)\n"
         "return sum(self.ends) + 1000 * len(self.ends)",
+        MORTAL,
+    ),
+    "lists that trade places while a handle has one": Program(
+        "self.a, self.b = [0], [0]; self.handle = tg.scratch(Cell(Cell(self.a)))",
+        "self.a, self.b = self.b, self.a; self.handle.n.n.append(epoch); return sum(self.a)",
         MORTAL,
     ),
     "lists that trade places": Program(

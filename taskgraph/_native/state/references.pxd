@@ -16,7 +16,9 @@ cdef class Reference:
     cdef tuple parts
     cdef set places
     cdef Change change
-    cdef bint is_loose, is_holder, has_memory
+    cdef bint is_loose, is_holder
+    cdef list life
+    cdef Py_ssize_t num_known      # of the references to the object
     cdef readonly size_t address
     cdef readonly bint has_ended
     cdef public bint has_records
@@ -41,7 +43,7 @@ cdef class References:
     cpdef int let_go(self) except -1
     cdef int drop_ended(self) except -1
     cdef int end(self, Reference reference) except -1
-    cpdef int place_new(self) except -1
+    cpdef int place_new(self, ours=*) except -1
     cdef int search(self) except -1
     cdef bint visit_parts(self, holder, uint64_t place, int depth) except -1
     cdef bint visit(self, PyObject* part, uint64_t place, int depth) except -1

@@ -10,14 +10,17 @@ each dies when the program drops it. The next use of any reference finds the sur
   there. An object that has moved counts as ended, so snapshots have it like a new one. A new object in the same place
   and at the same address counts as the old one with other content, which restores the same state.
 
-An object that is in no place to begin with, such as one that only compiled code refers to, is held all the time.
+An object is held all the time if it is in no place to begin with, such as one that only compiled code refers to. So is
+one of the third kind to which anything else refers at first, since a copy could not take its place there.
 """
 
 cimport cython
 cimport numpy as cnp
 from cpython.dict cimport PyDict_Next
 from cpython.object cimport Py_TYPE, PyObject, PyTypeObject
-from cpython.pycapsule cimport PyCapsule_GetContext, PyCapsule_GetPointer, PyCapsule_New, PyCapsule_SetContext
+from cpython.pycapsule cimport (
+    PyCapsule_GetContext, PyCapsule_GetDestructor, PyCapsule_GetPointer, PyCapsule_New, PyCapsule_SetContext,
+)
 from cpython.ref cimport Py_DECREF, Py_INCREF
 from libc.stdint cimport uint64_t
 
@@ -41,11 +44,11 @@ cdef extern from *:
     """
     #define handler_of(array) (((PyArrayObject_fields*)(array))->mem_handler)
     #define set_handler(array, handler) Py_SETREF(handler_of(array), Py_NewRef(handler))
-    #define first_weak_reference(object) (*(PyObject**)((char*)(object) + Py_TYPE(object)->tp_weaklistoffset))
+    #define weak_references_of(object) ((PyObject**)((char*)(object) + Py_TYPE(object)->tp_weaklistoffset))
     """
     PyObject* handler_of(object array)
     void set_handler(object array, object handler)
-    PyObject* first_weak_reference(PyObject* value)
+    PyObject** weak_references_of(PyObject* value)
 
 cnp.import_array()
 
@@ -106,15 +109,18 @@ cdef class References:
             found = self.by_address[<size_t><void*>value] = Reference.__new__(Reference)
             found.owner, found.held, found.address = self, value, <size_t><void*>value
             self.new.append(found)
-        if not found.is_loose:
-            found.change = max(found.change, change)
+        found.change = change
         return found
 
     cpdef tuple frozen(self, values):
         """Return some objects in a form that keeps none alive whose end the program could notice."""
         if self.roots is None:
             return tuple(values)
-        return tuple([one if is_inert(one) else self.add(one, change_of(one)) for one in values])
+        self.hold()
+        return tuple([
+            one if is_inert(one) else self.by_address.get(<size_t><void*>one) or self.add(one, change_of(one))
+            for one in values
+        ])
 
     def are_same(self, tuple frozen, values):
         """Return whether `frozen` was made of these very objects."""
@@ -153,7 +159,7 @@ cdef class References:
         for one in self.loose:
             if one.weak is not None:
                 one.held = one.weak()
-            elif one.has_memory and Py_REFCNT(<PyObject*>one.address) > 0:
+            elif one.life and Py_REFCNT(<PyObject*>one.address) > 0:
                 one.held = <object><PyObject*>one.address
             if one.is_holder and one.held is not None:
                 self.todo.append(one)
@@ -198,8 +204,11 @@ cdef class References:
             self.on_end(reference)
         return 1
 
-    cpdef int place_new(self) except -1:
-        """Decide how each new object is found again. Do so before a restore takes any out of its place."""
+    cpdef int place_new(self, ours=()) except -1:
+        """Decide how each new object is found again. Do so before a restore takes any out of its place.
+
+        `ours` are containers in which the caller has some of them.
+        """
         cdef Reference one
         for one in self.new:    # the list grows
             if one.change == NEVER and not PyType_SUPPORTS_WEAKREFS(Py_TYPE(one.held)):
@@ -210,16 +219,21 @@ cdef class References:
             self.search()
         finally:
             self.is_placing = False
+        for part in get_referents(*ours, *self.until_let_go):
+            if (one := self.by_address.get(<size_t><void*>part)) is not None:
+                one.num_known += 1
+        part = None
         for one in self.new:
+            is_known = Py_REFCNT(<PyObject*>one.held) <= one.num_known + 1
             value = one.held
             one.is_loose = bool(one.places)
             if one.is_loose and cnp.PyArray_Check(value) and handler_of(value) != NULL:
-                watch_memory(one, value)
+                one.life = life_of(value)
             elif one.is_loose and PyType_SUPPORTS_WEAKREFS(Py_TYPE(value)):
                 one.weak = ref(value)
-            elif one.change == UNKNOWN or not PyType_IS_GC(Py_TYPE(value)):
+            elif one.change == UNKNOWN or not (is_known and PyType_IS_GC(Py_TYPE(value))):
                 one.is_loose = False
-            if one.weak is not None or one.has_memory or not one.is_loose:
+            if one.weak is not None or one.life is not None or not one.is_loose:
                 one.places = one.parts = None
             if one.is_loose:
                 self.loose.append(one)
@@ -259,9 +273,13 @@ cdef class References:
         elif (own := _PyObject_GetDictPtr(holder)) != NULL and own[0] != NULL:
             names = <object>own[0]
         if cnp.PyArray_Check(holder):
-            parts = [holder.base, *(cnp.ndarray.ravel(holder, "K") if cnp.PyArray_ISOBJECT(holder) else ())]
+            has_items = cnp.PyArray_ISOBJECT(holder) and cnp.PyArray_BASE(holder) == NULL
+            parts = [holder.base, *(cnp.ndarray.ravel(holder, "K") if has_items else ())]
         elif type(holder) is not dict and type(holder) is not list:
             parts = get_referents(holder)
+            if size >= 0 or isinstance(holder, dict):   # each reference counts once
+                named = {<size_t><void*>part for part in dict.values(names)}
+                parts = [None if <size_t><void*>part in named else part for part in parts]
         for at in range(len(parts)):
             if at < len(parts) and may_lead_on(parts[at]):
                 is_holder |= self.visit(<PyObject*>parts[at], mixed(place, at), depth)
@@ -296,6 +314,7 @@ cdef class References:
             if not found.places:
                 self.todo.append(found)
             found.places.add(place)
+            found.num_known += 1
         return not PyType_SUPPORTS_WEAKREFS(Py_TYPE(value))
 
 
@@ -341,27 +360,39 @@ cdef bint are_alive(tuple entries) noexcept:
 
 # ---- arrays ----
 
-cdef int watch_memory(Reference reference, array) except -1:
-    """Give an array a capsule of its own for the same handler. The array frees that when it dies."""
-    context = reference, <object>handler_of(array)
-    capsule = PyCapsule_New(PyCapsule_GetPointer(context[1], b"mem_handler"), b"mem_handler", end_of_memory)
-    Py_INCREF(context)
-    PyCapsule_SetContext(capsule, <void*>context)
-    set_handler(array, capsule)
-    reference.has_memory = True
-    return 0
+def resize(array, shape):
+    """Resize an array in place. NumPy refuses one with weak references, which a view has before it gets its memory."""
+    cdef PyObject** weak = weak_references_of(<PyObject*>array)
+    cdef PyObject* first = weak[0]
+    weak[0] = NULL
+    try:
+        cnp.ndarray.resize(array, shape, refcheck=False)
+    finally:
+        weak[0] = first
 
 
-cdef void end_of_memory(object capsule) noexcept:
+cdef list life_of(array):
+    """Return a list that becomes empty when an array dies. The array gets a capsule of its own for the same handler."""
+    handler = <object>handler_of(array)
+    if PyCapsule_GetDestructor(handler) != end_of_life:
+        context = [True], handler
+        handler = PyCapsule_New(PyCapsule_GetPointer(handler, b"mem_handler"), b"mem_handler", end_of_life)
+        Py_INCREF(context)
+        PyCapsule_SetContext(handler, <void*>context)
+        set_handler(array, handler)
+    return (<tuple>PyCapsule_GetContext(handler))[0]
+
+
+cdef void end_of_life(object capsule) noexcept:
     context = <tuple>PyCapsule_GetContext(capsule)
-    (<Reference>context[0]).has_memory = False
+    del (<list>context[0])[:]
     Py_DECREF(context)
 
 
 # ---- finalizers ----
 
 cdef bint has_weak_references(PyObject* value) noexcept:
-    return PyType_SUPPORTS_WEAKREFS(Py_TYPE(<object>value)) and first_weak_reference(value) != NULL
+    return PyType_SUPPORTS_WEAKREFS(Py_TYPE(<object>value)) and weak_references_of(value)[0] != NULL
 
 
 def has_finalizer(value):

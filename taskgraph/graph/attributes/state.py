@@ -266,3 +266,4 @@ class AttributeState(TaskAttributes):
         """Give the task up."""
         Filling(self.objects, self._own_start, has_run=self.has_run, is_edited=False).undo()
         self._process.remove(self.objects, self.objects.watch.nodes.values())
+        self.stream.references = None

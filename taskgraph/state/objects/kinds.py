@@ -38,7 +38,7 @@ import numpy as np
 import xxhash
 
 from taskgraph._native.state.objects import PerType
-from taskgraph._native.state.references import Change
+from taskgraph._native.state.references import Change, resize
 from taskgraph.core.system.origin import is_class_of_function, is_of_library, is_of_program
 from taskgraph.core.tasks.pickled_names import is_at_module_level
 from taskgraph.state.cpython.itertools_fields import HAVE_PICKLES, reduce_iterator
@@ -133,7 +133,7 @@ class _Array(Kind):
         if value.dtype != data.dtype:
             _set_dtype(value, data.dtype)
         if value.shape != data.shape:
-            value.resize(data.shape, refcheck=False)
+            resize(value, data.shape)
         np.asarray(value)[...] = data
         if was_locked:
             value.flags.writeable = False

@@ -17,6 +17,7 @@ from numpy.lib.stride_tricks import as_strided
 from numpy.typing import NDArray
 
 from taskgraph._native.state.checks import underlying
+from taskgraph._native.state.references import resize
 from taskgraph._native.state.objects import data_address
 from taskgraph.state.registry.adapter import adapter_of
 from taskgraph.state.registry.kind import Reduced
@@ -46,7 +47,7 @@ def own_memory(array: NDArray[Any]) -> None:
     content = array.copy()
     empty: Any = np.empty(0, array.dtype).__reduce__()
     array.__setstate__(empty[2])
-    array.resize(content.shape, refcheck=False)
+    resize(array, content.shape)
     array[...] = content
 
 

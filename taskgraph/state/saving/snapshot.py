@@ -207,7 +207,8 @@ class LoopState:
         self._paths = {id(value): path for path, value in self.known().items() if path not in self._found}
         self._references = References(self._namespaces, _is_pinned)
         self._loose = {path: (self._refer(path, *one), one[1]) for path, one in self._found.items()}
-        self._references.place_new()
+        copies = [frame.f_locals for frame in frames] if sys.version_info < (3, 13) else []
+        self._references.place_new([*self._found.values(), variables, *copies])
         self._with_finalizers = [path for path, (value, _) in self._found.items() if has_finalizer(value)]
         self._paths.update((id(value), path) for path, (value, _) in self._found.items())
         self._remade = Remade(self._loose.values(), self._leave_out, variables)
