@@ -17,8 +17,8 @@ from numpy.lib.stride_tricks import as_strided
 from numpy.typing import NDArray
 
 from taskgraph._native.state.checks import underlying
-from taskgraph._native.state.references import resize
 from taskgraph._native.state.objects import data_address
+from taskgraph._native.state.references import resize
 from taskgraph.state.registry.adapter import adapter_of
 from taskgraph.state.registry.kind import Reduced
 
