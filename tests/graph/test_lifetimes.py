@@ -283,9 +283,10 @@ def test_so_does_a_script_that_resumes(tmp_path):
 
         known, ends, counts = weakref.WeakSet(), [], []
         particles = [Particle() for _ in range(9)]
+        methods = [weakref.WeakMethod(one.__init__) for one in particles]
         for step in tg.steps(7):
             particles = [*particles[2:], Particle()]
-            counts.append((Particle.count, len(known), len(ends)))
+            counts.append((Particle.count, len(known), len(ends), sum(one() is None for one in methods)))
             stop_at(2, step)
         say(counts, ends)
     """

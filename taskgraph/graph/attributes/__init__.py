@@ -2,7 +2,6 @@
 
 Read `state.py` first. It says what a snapshot contains. `tracking.py` finds the objects of a task that have changed,
 `pickles.py` pickles them, and `restore.py` and `merge.py` put them back. `variables.py` shows them to readers and to
-comparisons. `process.py` has what the tasks of a process have in common, `outside.py` watches the objects of the
-driver, and `counters.py` saves the counters of libraries' classes. `earlier.py` opens checkpoints that have only
-protected state.
+comparisons. `process.py` has what the tasks of a process have in common, and `outside.py` watches the objects of the
+driver. `earlier.py` opens checkpoints that have only protected state.
 """

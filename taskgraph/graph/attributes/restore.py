@@ -17,13 +17,13 @@ from taskgraph.core.system.origin import is_standard
 from taskgraph.core.tasks.stored_code import SAVED_WITH, ForeignCode, is_from_other_python
 from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import TaskgraphError, UsageError
-from taskgraph.graph.attributes.counters import Counters
 from taskgraph.graph.attributes.merge import Named, is_same_value, merged, named_in, with_named
 from taskgraph.graph.attributes.pickles import Unbuilt
 from taskgraph.graph.attributes.tracking import GONE, Content, TaskObjects
 from taskgraph.state.comparing.clocks import is_reading
 from taskgraph.state.finding.owners import Translation
 from taskgraph.state.objects import kinds
+from taskgraph.state.objects.counters import Counters
 from taskgraph.state.objects.packed import Packed
 from taskgraph.state.registry.adapter import adapter_of
 from taskgraph.state.registry.attributes import attributes_of
@@ -50,7 +50,7 @@ class Preamble(NamedTuple):
     firsts
         The `TaskObjects.first_settings` of the protected objects that epochs have changed.
     counters
-        See `taskgraph.graph.attributes.counters`.
+        See `taskgraph.state.objects.counters`.
     owners, normalized
         The pickled `Owners`, and `DriverWatch.normalized`. Earlier releases have neither.
     """

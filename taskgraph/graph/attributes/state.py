@@ -26,12 +26,13 @@ from taskgraph.core.snapshots.samples import Sample
 from taskgraph.core.tasks.framework import ObjectParts, Stored, TaskAttributes
 from taskgraph.core.tasks.pickled_names import load_stored
 from taskgraph.errors import NeedsRebuild, UsageError
-from taskgraph.graph.attributes import counters, restore, variables
+from taskgraph.graph.attributes import restore, variables
 from taskgraph.graph.attributes.restore import Filling, Preamble
 from taskgraph.graph.attributes.tracking import TaskObjects, is_replaced
 from taskgraph.graph.generators import JobKey
 from taskgraph.graph.objects import ObjectState, comparable_digests, samples_among
 from taskgraph.state.finding.owners import Owners
+from taskgraph.state.objects import counters
 from taskgraph.state.objects.packed import Packed, Places
 from taskgraph.state.registry.adapter import normal_form_of
 from taskgraph.state.saving.other_python import naming_pythons

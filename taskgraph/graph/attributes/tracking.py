@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import weakref
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -207,7 +208,9 @@ class TaskObjects:
         return value in self.watch.paths or value in self.driver.paths if type(value) is int else is_of_process(value)
 
     def _has_addresses(self, node: Node) -> bool:
-        """Return whether the keys or elements of a container are ids of objects."""
+        """Return whether the keys or elements of a container are ids of objects, or weak references in a set."""
+        if isinstance(node.value, set) and any(isinstance(one, weakref.ref) for one in node.value):
+            return True
         is_container = isinstance(node.value, dict | set | list)
         return is_container and any(map(self._is_of_process, integers_above(node.value, kinds.LOWEST_ADDRESS)))
 

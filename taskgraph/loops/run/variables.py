@@ -29,7 +29,7 @@ from taskgraph.state.finding.digest import Prints, checksum, fingerprint, form_o
 from taskgraph.state.finding.entries import Entry, Slot, entries_of
 from taskgraph.state.finding.listing import listing
 from taskgraph.state.finding.walk import Unkeepable, reach
-from taskgraph.state.objects import settings
+from taskgraph.state.objects import counters, settings
 from taskgraph.state.objects.kinds import BASE
 from taskgraph.state.objects.packed import Packed
 from taskgraph.state.objects.views import base_of, own_memory
@@ -111,7 +111,7 @@ class TaskVariables(LoopState):
             raise Unkeepable(path, f"saved by all ranks together. {USE_STEPS}")
         inside = [value for value, _ in found.values()]
         self.outside = SharedObjects(self._top, self._frames, self._leave_out, inside, modules, private)
-        return found
+        return found | counters.of_objects(found)
 
     def kept_alive(self) -> str | None:
         """See `SharedObjects.kept_alive`."""

@@ -564,14 +564,17 @@ def _reduce_weak_reference(value: Any) -> tuple[Any, ...]:
     """Reduce a weak reference. Its target is pickled too, and is freed after loading unless something else holds it."""
     target = value()
     if target is None:
-        return _dead_reference, ()
+        return _dead_reference, (type(value),)
     key = (value.key,) if isinstance(value, weakref.KeyedRef) else ()
     callback = None if isinstance(value, weakref.WeakMethod) else value.__callback__
     return type(value), (target, callback, *key)
 
 
-def _dead_reference() -> weakref.ref[Any]:
-    return weakref.ref(_Ended())
+def _dead_reference(cls: type[weakref.ref[Any]] = weakref.ref) -> weakref.ref[Any]:
+    target = _Ended()
+    made = cls(target.end) if issubclass(cls, weakref.WeakMethod) else weakref.ref.__new__(cls, target)
+    hash(made)  # a set may have it, and a dead one has no hash unless it had one before
+    return made
 
 
 def _dead_proxy() -> Any:
@@ -579,7 +582,8 @@ def _dead_proxy() -> Any:
 
 
 class _Ended:
-    pass
+    def end(self) -> None:
+        pass
 
 
 def _outline(code: types.CodeType) -> list[object]:

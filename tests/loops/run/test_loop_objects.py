@@ -37,6 +37,24 @@ def test_an_object_whose_copies_are_of_another_class_is_refused(queues):
         tg.run(program, tasks=1, progress="off")
 
 
+class Model:
+    pass
+
+
+@pytest.mark.usefixtures("queues")
+def test_a_library_goes_on_numbering_the_agents_of_a_model():
+    numbered = importlib.import_module("numbered")
+
+    def program(comm):
+        model = Model()
+        agents = [numbered.Agent(model)]
+        for _ in comm.steps(STEPS):
+            agents = [agents[-1], numbered.Agent(model)]
+        return agents[-1].number
+
+    assert tg.run(program, tasks=2, progress="off", rehearse=1) == STEPS + 1
+
+
 # ---- what the tasks of a process would share ----
 
 GRAPH, MATRIX = nx.karate_club_graph(), sp.random(9, 9, 0.5, format="csr", random_state=1) + sp.eye(9)

@@ -16,6 +16,7 @@ from typing import Any
 
 from taskgraph._native.state.objects import PerType
 from taskgraph.core.system.origin import is_of_program, is_standard
+from taskgraph.state.registry.kind import Kind
 
 Counters = dict[tuple[str, str], int]
 """The next number of each counter, by the name of the class attribute and by the path of its key, if it has one."""
@@ -58,6 +59,23 @@ def restore(counters: Counters, object_at: Callable[[str], object]) -> None:
                 value[key] = count(number)
             elif not path and (now := _next_of(value)) is not None:
                 deque(islice(value, max(number - now, 0)), 0)
+
+
+class _OfObject(Kind):
+    """The counter of one object, given as the dictionary that has it and that object."""
+
+    def content(self, value: Any) -> Any:
+        return _next_of(dict.get(*value))
+
+    def fill(self, value: Any, content: Any) -> None:
+        value[0][value[1]] = count(content)
+
+
+def of_objects(found: Mapping[str, tuple[Any, Kind]]) -> dict[str, tuple[Any, Kind]]:
+    """Return the counters of some objects by path, as further objects that are restored in place."""
+    attributes = attributes_among({type(value) for value, _ in found.values()})
+    counters = read(attributes, {id(value): path for path, (value, _) in found.items()} if attributes else {})
+    return {f"{path}({name})": ((attributes[name], found[path][0]), _OfObject()) for name, path in counters if path}
 
 
 def _next_of(counter: object) -> int | None:
