@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 import taskgraph as tg
 from taskgraph._native.state.instances import attributes_in, set_inline
+from taskgraph.garbage import without_collections
 from taskgraph.state.comparing import contents
 from tests.helpers.graph_programs import Program, forget_programs, wrong_after_kill, wrong_after_resume
 from tests.helpers.program_runs import end_program
@@ -201,6 +202,20 @@ def test_a_job_that_has_ended_keeps_nothing_alive():
     end_program()
     gc.collect()
     assert reference() is None
+
+
+def test_the_variables_of_a_function_end_with_it_without_a_collection():
+    references = tg.scratch([])
+
+    def main(comm):
+        one = Plain(np.zeros(3))
+        references.append(weakref.ref(one))
+        for _ in comm.steps(STEPS):
+            one.item += 1
+
+    with without_collections():
+        tg.run(main, tasks=1, progress="off")
+        assert references[0]() is None
 
 
 MORTAL = """

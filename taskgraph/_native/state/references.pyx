@@ -176,6 +176,11 @@ cdef class References:
                 self.drop_ended()
         return 0
 
+    def close(self):
+        """Give all references up. They refer back to this object, so only a collection would free them otherwise."""
+        self.roots, self.is_held, self.by_address = None, True, {}
+        self.new, self.loose, self.strong = [], [], []
+
     def keep(self, value):
         """Hold an object all the time, if it might count as ended although it has only moved."""
         self.hold()

@@ -205,7 +205,8 @@ class LoopState:
         self._sharing = [path for path, (one, _) in self._found.items() if adapter_of(type(one)).shared is not None]
         self._hooks = _FirstHooks(self._tensors())
         self._paths = {id(value): path for path, value in self.known().items() if path not in self._found}
-        self._references = References(self._namespaces, _is_pinned)
+        itself = weakref.proxy(self)  # a cycle would keep the frames alive after the loop
+        self._references, self._for_good = References(lambda: itself._namespaces(), _is_pinned), References()
         self._loose = {path: (self._refer(path, *one), one[1]) for path, one in self._found.items()}
         copies = [frame.f_locals for frame in frames] if sys.version_info < (3, 13) else []
         self._references.place_new([*self._found.values(), variables, *copies])
@@ -237,13 +238,18 @@ class LoopState:
 
     # ---- the lives of the objects ----
 
+    def __del__(self) -> None:
+        if hasattr(self, "_for_good"):  # else the search has refused an object
+            self._references.close()
+            self._for_good.close()
+
     def _refer(self, path: str, value: object, kind: Kind) -> Reference:
         """Return the reference to an object. One that a frame or a module has in a hidden place is held for good."""
         codes = (frame.f_code for frame in self._frames)
         is_of_frame = type(value) is types.CellType and any(
             path.endswith(f" {name}{CELL}") for code in codes for name in code.co_cellvars + code.co_freevars
         )
-        references = References() if is_of_frame or id(value) in self._paths else self._references
+        references = self._for_good if is_of_frame or id(value) in self._paths else self._references
         return references.add(value, change_of(value, kind))
 
     def _namespaces(self) -> list[dict[str, Any]]:
