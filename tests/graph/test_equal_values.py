@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import signal
 import time
+from functools import reduce
 from itertools import product
 from pathlib import Path
 from unittest import mock
@@ -12,7 +13,7 @@ from unittest import mock
 import numpy as np
 import pytest
 import scipy.sparse
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 from numpy.lib.stride_tricks import sliding_window_view
@@ -25,7 +26,7 @@ from taskgraph.state.finding.digest import checksum
 from taskgraph.state.finding.outside import Outside
 from taskgraph.state.finding.owners import Owners, Translation
 from taskgraph.state.finding.walk import Unkeepable
-from taskgraph.state.objects.views import base_of, offset_of
+from taskgraph.state.objects.views import base_of, offset_of, view_in
 from taskgraph.state.registry.adapter import load_adapters
 from taskgraph.state.saving.pickling import dumps, loads
 from taskgraph.state.saving.snapshot import LoopState
@@ -259,6 +260,75 @@ def test_a_loop_goes_on_whether_its_setup_computes_or_loads(made, ways):
     if made != "parts of one table" or ways[0] is loaded:  # otherwise x is saved along with y
         with pytest.raises(Unkeepable, match="different after the restart"):
             Variables(made, ways[1], flaw=1).restore(saved, needs_all=True)
+
+
+VIEWS = {
+    "windows": lambda array: sliding_window_view(array, min(3, len(array)), 0),
+    "tiles": lambda array: sliding_window_view(array, [min(2, length) for length in array.shape]),
+    "broadcast": lambda array: np.broadcast_to(array, (2, *array.shape)),
+    "reversed": lambda array: array[::-1],
+    "strided": lambda array: array[::2],
+    "thirds": lambda array: array[..., ::3],
+    "transposed": np.transpose,
+}
+
+
+class Views(Variables):
+    def __init__(self, array, names):
+        self.outside, self.held = Outside(), {"x": reduce(lambda view, name: VIEWS[name](view), names, array)}
+        LoopState.__init__(self, ())
+
+
+@settings(max_examples=scaled(600), deadline=None)
+@given(st.sampled_from([(9,), (4, 4), (5, 3)]), WAYS, WAYS, st.lists(st.sampled_from(list(VIEWS)), max_size=3))
+@example((9,), within_wider, loaded, ["windows"])
+@example((9,), np.copy, within_wider, ["broadcast", "strided"])
+@example((9,), within_wider, loaded, ["windows", "strided"])
+@example((9,), lambda array: array[::-1].copy()[::-1], loaded, [])
+def test_a_restored_view_has_the_saved_values_and_shares_its_memory(shape, one, other, names):
+    saved, own = (way(np.arange(np.prod(shape), dtype=float).reshape(shape).copy()) for way in (one, other))
+    first, second = Views(saved, names), Views(own, names)
+    first.take()
+    saved += 100
+    first.held["part"] = first.held["x"][::-1]
+    try:
+        second.restore(first.take(), needs_all=True)
+    except tg.UsageError:
+        assert {"windows", "tiles"} & {*names} and {"strided", "thirds"} & {*names}  # windows with gaps
+        return
+    for _ in range(2):
+        assert all(np.array_equal(second.held[name], view) for name, view in first.held.items())
+        saved += 1
+        own += 1
+
+
+def test_a_graph_goes_on_with_windows_of_a_column_that_it_now_loads():
+    made = "np.lib.stride_tricks.sliding_window_view(cached([numbers({}, 3)[:, 0]])[0], 5)"
+    init = f"self.x, self.y, self.sum = {made.format(30)}, {made.format(3000)}, 0"
+    program = Program(init, "self.sum += self.x[epoch, 1] + self.y[epoch, 2]; return self.sum", CACHE)
+    expected = program.plain()
+    program.stop()
+    Path("cache").touch()
+    assert program.resume() == expected
+
+
+def test_a_loop_refuses_a_copy_in_place_of_windows():
+    for order in 1, -1:
+        windows = sliding_window_view(np.arange(9.0), 3)
+        first, second = (Views(one, []) for one in (windows, loaded(windows))[::order])
+        with pytest.raises(tg.UsageError, match="as the saved run did"):
+            second.restore(first.take(), needs_all=True)
+
+
+@pytest.mark.parametrize("dtype", [float, object])
+@pytest.mark.parametrize("step", [1, 2, -2])
+def test_no_view_is_made_beyond_its_base(dtype, step):
+    base = np.arange(6).astype(dtype)[::step]
+    view = view_in(base, 0, base.shape, base.strides, base.dtype)
+    assert np.array_equal(view, base) and np.shares_memory(view, base)
+    for offset in -8, 8:
+        with pytest.raises(tg.UsageError, match="does not fit"):
+            view_in(base, offset, base.shape, base.strides, base.dtype)
 
 
 def test_a_loop_refuses_overlapping_views_that_lie_differently():

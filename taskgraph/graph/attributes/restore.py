@@ -21,7 +21,7 @@ from taskgraph.graph.attributes.merge import Named, is_same_value, merged, named
 from taskgraph.graph.attributes.pickles import Unbuilt
 from taskgraph.graph.attributes.tracking import GONE, Content, TaskObjects
 from taskgraph.state.comparing.clocks import is_reading
-from taskgraph.state.finding.owners import Translation
+from taskgraph.state.finding.owners import Translation, refuse_unlike
 from taskgraph.state.objects import kinds
 from taskgraph.state.objects.counters import Counters
 from taskgraph.state.objects.packed import Packed
@@ -257,6 +257,9 @@ class Filling:
         if merges_protected and objects.is_repeatable:  # what no epoch has changed stays as `init` has built it
             unchanged = set(objects.protected_paths) - changed
             filled = [node for node in filled if node.path not in unchanged]
+        if moved is not None:  # after an edit or with new data, what is not filled may have another size
+            may_differ = self._is_edited or self._accepts
+            refuse_unlike(moved.unlike & {node.path for node in filled} if may_differ else moved.unlike)
         for node in sorted(filled, key=lambda node: node.kind.order if node.kind else 0):
             content = contents[node.path]
             if merges_protected and node.path in firsts and node.path in preamble.firsts:

@@ -31,12 +31,11 @@ from taskgraph.graph.attributes.restore import Filling, Preamble
 from taskgraph.graph.attributes.tracking import TaskObjects, is_replaced
 from taskgraph.graph.generators import JobKey
 from taskgraph.graph.objects import ObjectState, comparable_digests, samples_among
-from taskgraph.state.finding.owners import Owners
+from taskgraph.state.finding.owners import Owners, Translation, refuse_unlike
 from taskgraph.state.objects import counters
 from taskgraph.state.objects.packed import Packed, Places
 from taskgraph.state.registry.adapter import normal_form_of
 from taskgraph.state.saving.other_python import naming_pythons
-from taskgraph.state.saving.pickling import translation_of
 
 
 class AttributeState(TaskAttributes):
@@ -216,8 +215,8 @@ class AttributeState(TaskAttributes):
         is_edited = from_file and (not self._process.is_stored or self._process.edit not in (0, preamble.edit))
         self._adopt_key(preamble, is_edited=is_edited)
         known = Tables(objects.watch, objects.driver.objects)
-        saved = Owners(preamble.owners or self._owners.pickled)
-        moved = translation_of(saved, self._owners, known.get, may_resize=is_edited)
+        moved = Translation(Owners(preamble.owners or self._owners.pickled), self._owners, known.get, keeps_arrays=True)
+        refuse_unlike(moved.overlapping)
         if self.has_run and (is_edited or moved or not restore.can_go_back(objects, preamble, self._in_start)):
             raise NeedsRebuild
         accepts = from_file and self._process.accepts_changes

@@ -10,6 +10,7 @@ from __future__ import annotations
 import pickle
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from itertools import permutations
 from typing import Any
 
 import numpy as np
@@ -19,12 +20,16 @@ from numpy.typing import NDArray
 from taskgraph.data_classes import NamedTuple
 from taskgraph.errors import UsageError
 from taskgraph.state.finding.digest import checksum
-from taskgraph.state.objects.views import axes_in_memory, base_of, memory_of, offset_of, view_in
+from taskgraph.state.objects.kinds import BASE
+from taskgraph.state.objects.views import axes_in_memory, base_of, bounds, memory_of, offset_of, view_in
 
 Form = tuple[int, tuple[int, ...], tuple[int, ...], np.dtype[Any]]
 """The offset, shape, strides and dtype of an array within its owner."""
 Held = dict[str, tuple[Form, int]]
-"""The arrays through which the program sees an owner, by path, each with its first digest or 0."""
+"""The arrays through which the program sees an owner, by path, each with its first digest or 0.
+
+A path with ``#`` stands in for views that overlap. What follows says how they do, and must be equal in each process.
+"""
 _Table = dict[str, tuple[Form, Any, Held]]
 
 _MOST_VIEWS = 64
@@ -73,18 +78,43 @@ def _form_of(array: NDArray[Any]) -> Form:
 def _cover(name: str, owner: NDArray[Any], views: Mapping[str, NDArray[Any]]) -> dict[str, Form]:
     """Return disjoint views that contain all others. If there are none, the memory stands in, named after them all."""
     chosen: dict[str, NDArray[Any]] = {}
-    by_size = sorted(views.items(), key=lambda one: (_overlaps_itself(one[1]), -one[1].nbytes))
-    for path, view in ((path, np.asarray(view)) for path, view in by_size if view.size):
+    cores = (_core(path, owner, np.asarray(view)) for path, view in views.items() if view.size)
+    for path, view in sorted(cores, key=lambda one: (_overlaps_itself(one[1]), -one[1].nbytes, "#" in one[0])):
         if any(_carried(_form_of(view), _form_of(one), one) is not None for one in chosen.values()):
             continue
         is_apart = not (_overlaps_itself(view) or any(np.shares_memory(view, one) for one in chosen.values()))
         if not is_apart or len(chosen) == _MOST_VIEWS:
+            strides = next(iter(views.values())).strides
             forms = xxhash.xxh3_64_hexdigest(repr([*map(_form_of, views.values())]).encode())
-            return {f"{name}#{forms}": (0, (owner.size,), (owner.itemsize,), owner.dtype)}
+            return {f"{name}#{strides}#{forms}": (0, (owner.size,), (owner.itemsize,), owner.dtype)}
         chosen[path] = view
         if view.nbytes == owner.nbytes:
             break
     return {path: _form_of(view) for path, view in chosen.items()}
+
+
+def _core(path: str, owner: NDArray[Any], view: NDArray[Any]) -> tuple[str, NDArray[Any]]:
+    """Return what sliding windows or a broadcast were made of, with a path for it. Any other view is returned as it is.
+
+    An axis that only moves along another one is merged into that. Which ones do is the same in any memory.
+    """
+    if not _overlaps_itself(view):
+        return path, view
+    offset, strides, merges = offset_of(view), view.strides, []
+    shape = [length if stride else 1 for length, stride in zip(view.shape, strides, strict=True)]
+    for kept, axis in [*permutations(range(view.ndim), 2)] * view.ndim:
+        if shape[kept] > 1 and shape[axis] > 1:
+            step, rest = divmod(strides[axis], strides[kept])
+            if not rest and abs(step) < shape[kept]:
+                offset += min(0, step) * (shape[axis] - 1) * strides[kept]
+                shape[kept], shape[axis] = shape[kept] + abs(step) * (shape[axis] - 1), 1
+                merges.append((kept, axis, step))
+    return f"{path}#{view.shape}{merges}", view_in(owner, offset, shape, strides, view.dtype)
+
+
+def _layout(held: Held) -> dict[str, object]:
+    """Return where the views lie. Of the memory that stands in for some, only the strides of the first one count."""
+    return {path.partition("#")[0]: (form, path.split("#")[1:-1]) for path, (form, _) in held.items()}
 
 
 def _overlaps_itself(array: NDArray[Any]) -> bool:
@@ -113,9 +143,8 @@ def _carried(inner: Form, outer: Form, array: NDArray[Any]) -> NDArray[Any] | No
     if inner == outer or 0 in shape:
         return array if inner == outer else np.empty(shape, dtype)
     if outer[2] == array.strides and array.flags.forc:  # the same bytes in the same order
-        reaches = [(length - 1) * stride for length, stride in zip(shape, strides, strict=True)]
-        low, high = (offset - outer[0] + sum(end(0, one) for one in reaches) for end in (min, max))
-        is_inside = low >= 0 and high + dtype.itemsize <= array.nbytes
+        low, high = bounds(offset - outer[0], *inner[1:])
+        is_inside = low >= 0 and high <= array.nbytes
         return view_in(owner, offset_of(array) + offset - outer[0], *inner[1:]) if is_inside else None
     indices: list[Any] = [
         _index_at(offset + (n > 1) * step, outer) for n, step in zip((1, *shape), (0, *strides), strict=True)
@@ -140,6 +169,8 @@ class Translation:
     ----------
     find
         Returns the object of this process at a path, or None.
+    keeps_arrays
+        Whether a saved view with the form of one of the `arrays` is that array. A loop refers to those by path.
 
     Attributes
     ----------
@@ -151,9 +182,12 @@ class Translation:
         The array of this process for each path in their `Held`.
     known
         What stands for each saved owner.
+    unlike, overlapping
+        The paths of the arrays that differ and cannot be translated, and those of them whose saved views overlap.
     """
 
-    def __init__(self, saved: Owners, own: Owners, find: Callable[[str], Any]) -> None:
+    def __init__(self, saved: Owners, own: Owners, find: Callable[[str], Any], *, keeps_arrays: bool = False) -> None:
+        self._keeps_arrays = keeps_arrays
         tables: list[_Table] = [pickle.loads(one.pickled) if saved != own else {} for one in (saved, own)]
         then, now = tables
         self.saved: _Table = {}
@@ -162,13 +196,17 @@ class Translation:
         self._owner_of: dict[str, str] = {}
         self.known: dict[str, object] = {}
         places = {path: (name, form) for name, (*_, held) in now.items() for path, (form, _) in held.items()}
-        self.assumed = places.keys() - then.keys() - {path for *_, held in then.values() for path in held}
+        described = then.keys() | {path.partition("#")[0] for *_, held in then.values() for path in held}
+        new = {path for path in places if path.partition("#")[0] not in described}
+        self.assumed = {path for path in new if "#" not in path} - {path for *_, held in then.values() for path in held}
+        self.unlike, self.overlapping = {path.partition("#")[0] for path in new if "#" in path}, set[str]()
         for path in self.assumed:
             _, shape, _, dtype = places[path][1]
             form = 0, shape, tuple(dtype.itemsize * int(np.prod(shape[at + 1 :])) for at in range(len(shape))), dtype
             then[path] = form, None, {path: (form, 0)}
         for name, (form, note, held) in then.items():
-            if name in now and now[name][0] == form:
+            is_same_memory = name in now and now[name][0] == form
+            if is_same_memory and _layout(held) | (layout := _layout(now[name][2])) == layout | _layout(held):
                 continue
             own_arrays = {path: _own_array(path, places, find) for path in held}
             arrays = {
@@ -182,6 +220,11 @@ class Translation:
                 self._owner_of |= {path: places.get(path, (path,))[0] for path in held}
                 whole = self._find_view(name, form)
                 self.known[name] = np.empty(0) if whole is None else whole
+            elif isinstance(owner := find(name), np.ndarray):
+                overlaps, is_same_memory = "#" in "".join(held), _form_of(owner) == form
+                if (overlaps and name in now) or ((overlaps or name.endswith(BASE)) and not is_same_memory):
+                    self.unlike.add(name)
+                    self.overlapping |= {name} if overlaps else set()
         self.own = {name: find(name) for name in self._owner_of.values()}
         self._names = {id(one): name for name, one in self.known.items()}
 
@@ -204,7 +247,7 @@ class Translation:
                 "view. Build it as the saved run did, for example without a cache file. For later jobs, "
                 "np.ascontiguousarray gives it the same layout in each run"
             )
-        return found
+        return found if self._keeps_arrays else found.view()
 
     def contents(self, saved: Mapping[str, Any]) -> dict[str, Any]:
         """Return the contents of objects by path, with those of the owners of this process that have to change."""
@@ -232,6 +275,19 @@ class Translation:
     def digest(self, path: str, digest: Callable[[str, NDArray[Any]], int]) -> int:
         """Apply the `digest` of `Owners.of` to one of the `arrays`."""
         return digest(self._owner_of[path], self.arrays[path])
+
+
+def refuse_unlike(paths: Iterable[str]) -> None:
+    """Raise `UsageError` if a restore needs any arrays that are `Translation.unlike`.
+
+    Their saved views would show other elements, and their saved contents would resize them under their present views.
+    """
+    for path in sorted(paths):
+        raise UsageError(
+            f"the saved state needs the memory of {path.removesuffix(BASE)}, whose elements now lie differently in it. "
+            "Build it as the saved run did, for example without a cache file. For later jobs, copy the views or keep "
+            "the array that they are made of"
+        )
 
 
 def _own_array(path: str, places: Mapping[str, tuple[str, Form]], find: Callable[[str], Any]) -> NDArray[Any] | None:

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from taskgraph._native.state.checks import underlying
 from taskgraph._native.state.objects import data_address
 from taskgraph._native.state.references import resize
+from taskgraph.errors import UsageError
 from taskgraph.state.registry.adapter import adapter_of
 from taskgraph.state.registry.kind import Reduced
 
@@ -169,10 +170,29 @@ def address_of(array: NDArray[Any]) -> int:
     return data_address(array)
 
 
+def bounds(offset: int, shape: Any, strides: Any, dtype: Any) -> tuple[int, int]:
+    """Return where the bytes of an array that is not empty begin and end."""
+    low, high = offset, offset + dtype.itemsize
+    for length, stride in zip(shape, strides, strict=True):
+        low, high = low + min(0, (length - 1) * stride), high + max(0, (length - 1) * stride)
+    return low, high
+
+
 def view_in(base: NDArray[Any], offset: int, shape: Any, strides: Any, dtype: Any) -> NDArray[Any]:
-    """Return a view of the memory of `base`. The offset and the strides are in bytes."""
+    """Return a view of the memory of `base`, and never one beyond it. The offset and the strides are in bytes."""
+    start, end = (0, base.nbytes) if base.flags.forc else bounds(0, base.shape, base.strides, base.dtype)
+    low, high = bounds(offset, shape, strides, dtype)
+    if 0 not in shape and (low < start or high > end):
+        raise UsageError(
+            f"the saved state has a view of shape {tuple(shape)} that does not fit into its array, which now has the "
+            f"shape {base.shape}. Build the array as the saved run did. For later jobs, copy the view"
+        )
     memory = base.transpose(axes_in_memory(base.strides))
-    if (base.dtype.names or not dtype.hasobject) and memory.flags.c_contiguous:
+    if not memory.flags.c_contiguous:  # `reshape` would copy it
+        lowest = base[tuple(slice(-1, None) if stride < 0 else slice(1) for stride in base.strides)].reshape(1)
+        lowest = lowest if base.dtype.hasobject else lowest.view(np.uint8)
+        memory, offset = as_strided(lowest, ((end - start) // lowest.itemsize,), (lowest.itemsize,)), offset - start
+    if base.dtype.names or not dtype.hasobject:
         return np.ndarray(shape, dtype, memory, offset, strides)
     return as_strided(memory.reshape(-1)[offset // base.itemsize :], shape, strides)
 

@@ -39,12 +39,11 @@ from taskgraph.core.tasks.framework import Stored
 from taskgraph.core.tasks.pickled_names import Unpickler, is_at_module_level, reduce_ours
 from taskgraph.core.tasks.pickled_names import find as find_ours
 from taskgraph.core.tasks.stored_code import is_from_other_python, reduce_code
-from taskgraph.errors import UsageError
 from taskgraph.state.cpython.flow import assigned
 from taskgraph.state.cpython.itertools_fields import accept_old_pickles
 from taskgraph.state.cpython.sets import fill_set, layout_of
 from taskgraph.state.finding.entries import LeftOut
-from taskgraph.state.finding.owners import Owners, Translation
+from taskgraph.state.finding.owners import Owners, Translation, refuse_unlike
 from taskgraph.state.finding.walk import MANY, Unkeepable, container_advice
 from taskgraph.state.objects import finalizers
 from taskgraph.state.objects.constants import NAMES, reduce_constant
@@ -657,20 +656,6 @@ class _StrongReferences(StatePickler):
         return (_dead_reference, ()) if is_weak else super().reducer_override(value)
 
 
-def translation_of(saved: Owners, own: Owners, find: Callable[[str], Any], *, may_resize: bool = True) -> Translation:
-    """Return the `Translation`, unless it leaves out an owner in which the saved views would show other elements."""
-    translation = Translation(saved, own, find)
-    for name, ((_, *form), _, held) in pickle.loads(saved.pickled).items() if saved != own else ():
-        owner: Any = find(name) if "#" in "".join(held) and name not in translation.saved else None
-        is_comparable = isinstance(owner, np.ndarray) and (not may_resize or owner.size == np.prod(form[0]))
-        if is_comparable and [owner.shape, owner.strides, owner.dtype] != form:
-            raise UsageError(
-                f"the saved state has views of {name}, whose elements now lie differently in memory. Build it as the "
-                "saved run did, for example without a cache file. For later jobs, copy the views or keep the array"
-            )
-    return translation
-
-
 class StateUnpickler(Unpickler):
     """Loads what `StatePickler` has pickled.
 
@@ -748,9 +733,11 @@ class StateUnpickler(Unpickler):
                     (lambda name: translation.view if name == "view" else find_ours(name)) if translation else find_ours
                 )
             case ("owners", pickled):
-                self.translation = self.owners and translation_of(Owners(pickled), self.owners, self._known.get)
+                self.translation = self.owners and Translation(Owners(pickled), self.owners, self._known.get)
                 return ...
             case str(path) | ("at", path):
+                if self.translation is not None:
+                    refuse_unlike(self.translation.overlapping & {path})
                 if self.translation and path in self.translation.known:
                     return self.translation.known[path]
                 if path in self._known:

@@ -45,7 +45,7 @@ from taskgraph.state.finding.digest import WITH_ITEMS, Prints, RecordPrints, che
 from taskgraph.state.finding.entries import Entry, LeftOut, Slot, assign, delete
 from taskgraph.state.finding.listing import sizes_of
 from taskgraph.state.finding.outside import Outside
-from taskgraph.state.finding.owners import Owners, Translation
+from taskgraph.state.finding.owners import Owners, Translation, refuse_unlike
 from taskgraph.state.finding.walk import CELL, Refused, RefusedPart, Unkeepable, reach, walk
 from taskgraph.state.objects import finalizers, random_state, settings
 from taskgraph.state.objects.generators import TRANSLATED
@@ -233,6 +233,7 @@ class LoopState:
         )
         self._moved: set[int] = set()  # the ids of the owners that differ from those of the last loaded state
         self._unequal: list[str] = []
+        self._unlike: set[str] = set()
         if outer is not None:
             outer.let_go()
 
@@ -726,6 +727,7 @@ class LoopState:
         fixed = SavedState._fields.index("hooks")
         saved = SavedState._make((*parts[:fixed], parts[fixed:], unpickler.iterators))
         self._moved = set()
+        self._unlike = set() if unpickler.translation is None else unpickler.translation.unlike
         if unpickler.translation:
             saved = self._translated(saved, unpickler.translation)
         return _with_current_paths(saved) if is_from_other_python() else saved
@@ -746,6 +748,7 @@ class LoopState:
 
     def apply(self, saved: SavedState) -> None:
         """Fill the objects in place, and assign the variables. Skip saved paths that the program does not have."""
+        refuse_unlike(path for path, _ in (*saved.contents, *saved.outside) if path in self._unlike)
         ended = [one.removeprefix(_ENDED) for one in saved.deleted if one.startswith(_ENDED)]
         ended = [path for path in ended if path in self._found]
         for path in ended:  # the state has the effects already, so they must come before it
