@@ -20,6 +20,7 @@ from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.graph.objects import ObjectState, comparable_digests
 from taskgraph.ids import Epoch, ReplicatedId, TaskId
 from taskgraph.state.finding.entries import Missing, Shortcuts, Slot, entries_of
+from taskgraph.state.finding.kept_alive import KeptAlive
 from taskgraph.state.finding.walk import Unkeepable
 from taskgraph.state.probes.opaque import opaque_among
 from taskgraph.state.registry.gaps import Gap
@@ -48,6 +49,7 @@ class _Objects(ObjectState):
         roots |= _hooks_of(modules | others)
         roots = {name: one for name, one in roots.items() if name not in self._generated}
         super().__init__(NO_TASK, None, roots)
+        self._kept_alive = KeptAlive({path: one for path, (one, _) in self.found.items()}, self._leave_out)
 
     def _find(self, roots: Mapping[str, object]) -> Found:
         by_name = self._generated | {"trainer": self._trainer}
@@ -70,6 +72,12 @@ class _Objects(ObjectState):
         return {"training": sum(super().sizes().values())}
 
     def save(self, *, is_readable: bool) -> ObjectParts:
+        if (path := self._kept_alive.first(self._variables)) is not None:
+            raise Unkeepable(
+                path,
+                "dropped by a step, but stays alive because a restart needs it, so its weak references and its "
+                "finalizer would not see it end: create it in the first step",
+            )
         self._modes.update((name, module.training) for name, module in self._generated.items())
         return self.to_parts(frozenset(), is_readable=is_readable)
 

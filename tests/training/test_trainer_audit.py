@@ -4,6 +4,7 @@ import copy
 import itertools
 import math
 import time
+import weakref
 from types import SimpleNamespace
 
 import numpy as np
@@ -429,3 +430,19 @@ def test_a_generator_behind_a_keyword_default_and_a_wrapper_of_a_library_is_name
     exec("def wrap(function): return lambda *arguments: function(*arguments)", library)
     with pytest.raises(tg.UsageError, match=r"noise.* is a random number generator"):
         train(loss=library["wrap"](loss))
+
+
+class Episode:
+    pass
+
+
+@pytest.mark.parametrize("is_watched", [False, True])
+def test_a_step_may_not_drop_a_first_object_whose_end_a_weak_set_would_see(is_watched, tmp_path):
+    replay = SimpleNamespace(episodes=[Episode() for _ in range(12)])
+    replay.alive = weakref.WeakSet(replay.episodes if is_watched else ())
+    options = {"state": {"replay": replay}, "after_step": lambda trainer: replay.episodes.clear()}
+    if is_watched:
+        with pytest.raises(tg.UsageError, match=r"episodes\[0\] is dropped by a step.* create it in the first step"):
+            train(checkpoint=tmp_path, name="dropping", **options)
+    else:
+        assert train(checkpoint=tmp_path, name="dropping", **options) == 0

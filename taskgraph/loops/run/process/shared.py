@@ -12,19 +12,18 @@ from __future__ import annotations
 import sys
 import types
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from weakref import getweakrefcount
 
 from taskgraph.core.protocol.paths import differing
-from taskgraph.core.system.origin import is_class_of_function, is_of_program
+from taskgraph.core.system.origin import is_class_of_function
 from taskgraph.loops.run.process.private import PrivateValues
 from taskgraph.loops.run.process.purity import look_at_caches
 from taskgraph.loops.run.process.walks import reach_all
 from taskgraph.state.cpython.names import globals_read
 from taskgraph.state.finding.cached_results import CachedObjects, cached_functions
 from taskgraph.state.finding.digest import Prints, fingerprint
+from taskgraph.state.finding.kept_alive import KeptAlive
 from taskgraph.state.finding.outside import Outside
-from taskgraph.state.finding.walk import REGISTER_ADVICE, Refused, Rules, SharedByTasks, reach_outside, walk
-from taskgraph.state.objects import finalizers
+from taskgraph.state.finding.walk import REGISTER_ADVICE, Refused, SharedByTasks, reach_outside
 from taskgraph.state.objects.kinds import AS_IT_IS, LOCK, OPAQUE, can_be_pickled, is_data, is_refused_by_pickle
 from taskgraph.state.registry.adapter import adapter_of
 from taskgraph.state.registry.kind import Kind
@@ -109,24 +108,15 @@ class SharedObjects(Outside):
             if hasattr(type(value), "__next__") and not can_be_pickled(value):
                 raise Refused(path, "an iterator that cannot be copied: create it within each step, or use a list")
         self._first = self._checksums()
-        self._of_program = {path: one for path, one in self.objects.items() if is_of_program(type(one).__module__)}
+        self._kept_alive = KeptAlive(self.objects, self._leave_out)
 
     def kept_alive(self, variables: Callable[[], Mapping[str, object]]) -> str | None:
         """Return the path of an object that the task has dropped, and whose end the program would have noticed.
 
         It cannot end, since other tasks and restarts need it. `variables` returns those of the function.
         """
-        mortal = [
-            path
-            for path, one in self._of_program.items()
-            if getweakrefcount(one) or finalizers.is_defined_by(type(one))
-        ]
-        if not mortal:
-            return None
-        roots = {path: names[name] for path, (names, name) in self.variables.items() if name in names}
-        reached = walk({**roots, **variables()}, Rules(is_outside=True, refuses=False), self._leave_out)
-        alive = {id(value) for _, value, _ in reached}
-        return next((path for path in mortal if id(self._of_program[path]) not in alive), None)
+        outside = {path: names[name] for path, (names, name) in self.variables.items() if name in names}
+        return self._kept_alive.first(lambda: {**outside, **variables()})
 
     def unseen(self) -> list[str]:
         """Describe the shared objects of compiled libraries that cannot be pickled. Changes to them go undetected."""
