@@ -323,6 +323,23 @@ cdef class References:
         return not PyType_SUPPORTS_WEAKREFS(Py_TYPE(value))
 
 
+def show(dict references, dict entries, bint is_held):
+    """Make each object, or None, the first item of a list. Return the keys of the objects that have ended.
+
+    The dictionaries have the same keys in the same order: one has tuples that begin with references, and one the lists.
+    """
+    cdef Py_ssize_t at = 0, other = 0
+    cdef PyObject* key
+    cdef PyObject* first
+    cdef PyObject* entry
+    cdef list ended = []
+    while PyDict_Next(references, &at, &key, &first) and PyDict_Next(entries, &other, NULL, &entry):
+        (<list?>entry)[0] = (<Reference?>(<tuple>first)[0]).get() if is_held else None
+        if is_held and (<Reference>(<tuple>first)[0]).has_ended:
+            ended.append(<object>key)
+    return ended
+
+
 cdef inline bint may_lead_on(value) noexcept:
     return PyType_IS_GC(Py_TYPE(value)) or PyType_SUPPORTS_WEAKREFS(Py_TYPE(value))
 

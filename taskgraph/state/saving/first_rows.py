@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import itertools
 import operator
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from taskgraph.data_classes import NamedTuple
@@ -24,6 +24,8 @@ Part = list[Any] | tuple[str, int, int] | tuple[str, int, list[dict[Any, Any]]]
 - The path of a list, a start and a stop stand for the rows that it had there when the loop began.
 - The path, a start and copies of these rows stand for the path and the content of each.
 """
+
+_OBJECT = operator.itemgetter(0)
 
 
 class Spliced:
@@ -44,15 +46,16 @@ def items_of(part: Part, find: Callable[[str], object]) -> Iterable[Any]:
 
 
 class Rows(NamedTuple):
-    """Consecutive rows, with the path of their list, the position of the first, and their own paths."""
+    """Consecutive rows: the path of their list, the position of the first, and the entry and the path of each."""
 
     path: str
     start: int
+    entries: list[Sequence[Any]]
     paths: list[str]
 
-    def copied(self, found: Mapping[str, tuple[Any, Kind]]) -> list[dict[Any, Any]] | None:
+    def copied(self) -> list[dict[Any, Any]] | None:
         """Return a copy of each row. None: a key is an object, which may have no hash yet while it is unpickled."""
-        copies = [found[path][0].copy() for path in self.paths]
+        copies = list(map(dict.copy, map(_OBJECT, self.entries)))
         return copies if all(type(key) in (str, int) for key in set[Any]().union(*copies)) else None
 
 
@@ -69,16 +72,16 @@ def first_rows(found: Mapping[str, tuple[Any, Kind]]) -> Iterator[Rows]:
         for is_row, alike in itertools.groupby(are_rows):
             stop = start + len(list(alike))
             if is_row and stop - start >= MANY:
-                yield Rows(path, start, paths[start:stop])
+                yield Rows(path, start, [found[one] for one in paths[start:stop]], paths[start:stop])
             start = stop
 
 
-def in_parts(items: list[Any], sequences: Iterable[Rows], found: Mapping[str, tuple[Any, Kind]]) -> list[Part]:
+def in_parts(items: list[Any], sequences: Iterable[Rows]) -> list[Part]:
     """Split a list around those of its first rows that are still in their places."""
     parts: list[Part] = []
     end = 0
-    for path, start, paths in sequences:
-        stop, rows = start + len(paths), [found[one][0] for one in paths]
+    for path, start, entries, _ in sequences:
+        stop, rows = start + len(entries), map(_OBJECT, entries)
         if stop <= len(items) and all(map(operator.is_, rows, items[start:stop])):
             parts += items[end:start], (path, start, stop)
             end = stop

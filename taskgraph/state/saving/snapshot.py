@@ -33,7 +33,7 @@ from typing import Any
 import numpy as np
 
 from taskgraph import thresholds
-from taskgraph._native.state.references import Reference, References, finalize, has_finalizer
+from taskgraph._native.state.references import Reference, References, finalize, has_finalizer, show
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.tasks.stored_code import is_from_other_python
 from taskgraph.data_classes import NamedTuple
@@ -197,7 +197,11 @@ class LoopState:
         self._tried: dict[int, tuple[object, bool]] = {}  # holds each cached result, so that its id is not reused
         variables = self._variables()
         self._names = list(variables)
-        self._held: Found | None = self._find(variables | random_state.of_thread())
+        # The entries are lists, from which `let_go` takes the objects: a new dictionary would be slow for many rows.
+        found = self._find(variables | random_state.of_thread())
+        self._entries: dict[str, Any] = {path: list(one) for path, one in found.items()}
+        self._is_held = True
+        del found
         self._types = {path: type(value) for path, (value, kind) in self._found.items() if kind is OBJECT}
         self._memory = [path for path, (one, kind) in self._found.items() if kind.is_tensor or type(one) is np.ndarray]
         self._lists = {path for path, (_, kind) in self._found.items() if kind is SEQUENCE}
@@ -260,11 +264,11 @@ class LoopState:
     @property
     def _found(self) -> Found:
         """The objects that are restored in place and still alive. They stay so until `let_go`."""
-        if self._held is None:
-            self._held = {path: (one.get(), kind) for path, (one, kind) in self._loose.items()}
-            if ended := [path for path, (one, _) in self._loose.items() if one.has_ended]:
+        if not self._is_held:
+            self._is_held = True
+            if ended := show(self._loose, self._entries, True):
                 self._forget(ended)
-        return self._held
+        return self._entries
 
     def _forget(self, paths: Iterable[str]) -> None:
         for path in paths:
@@ -278,12 +282,13 @@ class LoopState:
 
     def _replace(self, path: str, like: str, kind: Kind) -> None:
         """Let a path have the object of the path `like`, and a kind."""
-        self._found[path], self._loose[path] = (self._found[like][0], kind), (self._loose[like][0], kind)
+        self._entries[path][:], self._loose[path] = (self._found[like][0], kind), (self._loose[like][0], kind)
 
     def let_go(self) -> None:
         """Let each object die as soon as the program drops it. Call this before the program goes on."""
-        if self._held is not None:
-            self._held = None
+        if self._is_held:
+            self._is_held = False
+            show(self._loose, self._entries, False)
             self._references.let_go()
         for frame in self._frames if sys.version_info < (3, 13) else ():
             if frame.f_code.co_flags & inspect.CO_OPTIMIZED:  # `f_locals` is a copy that the frame keeps
@@ -319,7 +324,7 @@ class LoopState:
 
     def _tensors(self) -> Found:
         """Return the tensors whose hooks belong to the state."""
-        return {path: one for path, one in self._found.items() if one[1].is_tensor}
+        return {path: one for path in self._memory if (one := self._found.get(path)) and one[1].is_tensor}
 
     @staticmethod
     def _try_adapters(values: Iterable[object]) -> None:
@@ -443,7 +448,7 @@ class LoopState:
         copies = {id(taken[path][0]) for path in self._lists & taken.keys() if taken[path] is not None}
         for path, of_list in itertools.groupby((one for one, _ in rows), lambda one: one.path):
             copies.remove(id(taken[path][0]))
-            taken[path] = Spliced(sections := in_parts(taken[path][0], of_list, self._found)), taken[path][1]
+            taken[path] = Spliced(sections := in_parts(taken[path][0], of_list)), taken[path][1]
             copies.update(map(id, sections))
         contents = [(path, content) for path in changed if (content := taken[path]) is not None]
         of_rows: list[Part] = [(one.path, one.start, copied) for one, copied in rows]
@@ -472,7 +477,7 @@ class LoopState:
         rows, paths = [], self._not_rows
         for one in self._rows:
             items, kind = found[one.path]
-            if kind is SEQUENCE and not self._is_same(one.path, items) and (copies := one.copied(found)) is not None:
+            if kind is SEQUENCE and not self._is_same(one.path, items) and (copies := one.copied()) is not None:
                 rows.append((one, copies))
             else:
                 paths = paths + one.paths
