@@ -28,7 +28,7 @@ from taskgraph.state.cpython.flow import code_within
 from taskgraph.state.cpython.names import numbers_in
 from taskgraph.state.finding.digest import checksum
 from taskgraph.state.source import released_digests
-from taskgraph.training.holders import ArrayCopy, Elements, GlobalVariable, Holder, StreamPosition
+from taskgraph.training.holders import ArrayCopy, Elements, Environment, GlobalVariable, Holder, StreamPosition
 from taskgraph.training.scan import Scan
 
 _VALUES, _SYNTAX, _BYTECODE = "values", "syntax", f"bytecode of Python {PYTHON}"
@@ -84,8 +84,11 @@ class Fingerprint:
         self._texts, self._extras = list(self._texts_of(values)), [*map(repr, extras or [None])]
 
     def _values_in(self, holder: Holder) -> Iterator[tuple[str, object]]:
-        # A list counts where it is held, as does a Counter such as the milestones of a schedule.
-        if isinstance(holder, Elements | ArrayCopy | StreamPosition) or isinstance(holder.target, Counter):
+        # A list counts where it is held, as does a Counter such as the milestones of a schedule. The job compares
+        # the environment by itself.
+        if isinstance(holder, Elements | ArrayCopy | StreamPosition | Environment) or isinstance(
+            holder.target, Counter
+        ):
             return
         is_layer = isinstance(holder.target, dict) and "_modules" in holder.target
         is_all = is_layer or holder.is_read_by_library or isinstance(holder, GlobalVariable)

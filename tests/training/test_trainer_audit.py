@@ -296,6 +296,7 @@ def noisy(criterion):
         (lambda y, x: cross_entropy(y, torch.where(x[:, 0] > 1.5, -100, 1)), "return its weight"),
         (lambda y, x: cross_entropy(y, (x[:, 0] > 1).long(), torch.tensor([1.0, 9, 1])), "return its weight"),
         (lambda y, x: mse_loss(y, x, reduction="sum"), "returns a sum"),
+        (lambda y, x: mse_loss(y, x, reduction="sum") + y.mean(), "do not add up"),
     ],
 )
 def test_a_criterion_that_is_no_mean_over_samples_is_refused_even_if_noise_defeats_the_test(criterion, advice):
@@ -304,16 +305,12 @@ def test_a_criterion_that_is_no_mean_over_samples_is_refused_even_if_noise_defea
 
 
 @pytest.mark.parametrize(
-    ("criterion", "warnings"),
-    [
-        (lambda y, x: mse_loss(y, x, reduction="sum") + y.mean(), 1),
-        (lambda y, x: mse_loss(y, x, reduction="sum") / len(x), 0),
-        (lambda y, x: cross_entropy(y, (x[:, 0] > 1).long()), 0),
-    ],
+    "criterion",
+    [lambda y, x: mse_loss(y, x, reduction="sum") / len(x), lambda y, x: cross_entropy(y, (x[:, 0] > 1).long())],
 )
-def test_a_noisy_loss_whose_other_parts_may_make_up_for_a_sum_is_at_most_a_question(criterion, warnings, caplog):
+def test_a_noisy_loss_that_is_a_mean_passes_in_silence(criterion, caplog):
     assert train(loss=noisy(criterion), batch_size=7) == 0
-    assert ["returns a sum" in message for message in caplog.messages] == [True] * warnings
+    assert not caplog.messages
 
 
 def test_a_job_without_any_gradient_fails():
