@@ -40,7 +40,7 @@ class _Replaceable(ObjectState):
     def __init__(self, name: str, value: object) -> None:
         super().__init__(NO_TASK, None, {name: value})
         self.variables, self._num_built = self._objects, len(self.found)
-        self._first_finalizer, self.keep = finalizers.next_number(), self._references.keep
+        self._first_finalizer, self.references = finalizers.next_number(), self._references
 
     def _namespaces(self) -> list[dict[str, Any]]:
         return [self._objects]
@@ -118,6 +118,8 @@ class ReplicatedObject(ReplicatedState):
         if is_edited or any(id(value) in of_driver for value in (*self._roots(), *data)):
             with self._explained():
                 self._as_built = list(map(copy_of_part, self._state.to_parts(frozenset(), is_readable=False).parts))
+        else:  # `discard` needs none of the objects
+            self.references = self._state.references
 
     # ---- the tasks' references ----
 
@@ -145,7 +147,7 @@ class ReplicatedObject(ReplicatedState):
         """Note the objects that a task's own state refers to. Those within this one must keep their paths."""
         for value in values:
             if not self.has(value):
-                self._state.keep(value)
+                self._state.references.keep(value)
 
     def _replace(self, value: object) -> None:
         self.value = self._state.variables[self.id.name] = value
@@ -164,9 +166,8 @@ class ReplicatedObject(ReplicatedState):
         return partial(call_seeded, key, function) if self.is_seeded else function
 
     def let_go(self) -> None:
-        """Let the objects that the next update drops die at once, unless `discard` needs them."""
-        if self._as_built is None:
-            self._state.let_go()
+        """Let the objects that the next update drops die at once."""
+        self._state.let_go()
 
     def updated(self, result: object) -> None:
         """Take what an update has returned."""

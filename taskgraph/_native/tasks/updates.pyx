@@ -44,7 +44,8 @@ cdef class Update:
         function = partial(self.function, state.value, *[end.get(self.copy) for end in ins[1:]])
         if self.rng or state.is_seeded:
             function = state.seeded(function, place, self.rng)
-        state.let_go()
+        if state.references is not None and state.references.is_held:
+            state.let_go()
         result = function() if state.stream is None else state.stream.call(function)
         state.last_update = place       # not earlier: an exception is that of each task, for its replay
         if state.expected is not None or (result is not None and result is not state.value):

@@ -157,8 +157,8 @@ class ReplicatedState(SavedObjects):
     is_seeded = False
     stream: Any = None
 
-    def let_go(self) -> None:
-        """Do nothing. Called before each update."""
+    references: object = None
+    """The `References` to its objects. While these are held, an update calls its method ``let_go`` first."""
 
     def updated(self, result: object) -> None:
         """Do nothing. Called with the result of an update if there is one, or if the object is watched."""

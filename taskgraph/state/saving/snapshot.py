@@ -48,6 +48,7 @@ from taskgraph.state.finding.outside import Outside
 from taskgraph.state.finding.owners import Owners, Translation, refuse_unlike
 from taskgraph.state.finding.walk import CELL, Refused, RefusedPart, Unkeepable, reach, walk
 from taskgraph.state.objects import finalizers, random_state, settings
+from taskgraph.state.objects.files import is_file
 from taskgraph.state.objects.generators import TRANSLATED
 from taskgraph.state.objects.kinds import BASE, LOCK, OBJECT, SCRATCH, SEQUENCE, can_be_pickled, change_of, kind_of
 from taskgraph.state.objects.locks import is_held
@@ -254,7 +255,9 @@ class LoopState:
         is_of_frame = type(value) is types.CellType and any(
             path.endswith(f" {name}{CELL}") for code in codes for name in code.co_cellvars + code.co_freevars
         )
-        references = self._for_good if is_of_frame or id(value) in self._paths else self._references
+        # The setup code opens a file again, so snapshots must go on saying that the loop has closed it.
+        is_held = is_of_frame or id(value) in self._paths or is_file(type(value))
+        references = self._for_good if is_held else self._references
         return references.add(value, change_of(value, kind))
 
     def _namespaces(self) -> list[dict[str, Any]]:
@@ -289,7 +292,7 @@ class LoopState:
         if self._is_held:
             self._is_held = False
             show(self._loose, self._entries, False)
-            self._references.let_go()
+        self._references.let_go()
         for frame in self._frames if sys.version_info < (3, 13) else ():
             if frame.f_code.co_flags & inspect.CO_OPTIMIZED:  # `f_locals` is a copy that the frame keeps
                 names, code = frame.f_locals, frame.f_code
