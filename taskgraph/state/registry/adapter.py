@@ -114,7 +114,7 @@ class NormalForm(NamedTuple):
 
     That leaves an object equal, and so is no change. But it may affect the last bits of what is computed from it.
 
-    Attributes
+    Parameters
     ----------
     covers
         Returns whether the instances of a class have this form.
