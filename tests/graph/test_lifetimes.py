@@ -187,7 +187,10 @@ def test_the_short_way_through_many_instances_gives_the_stored_digests(as_contai
         reader = contents.ContentReader(complete=True, summary=lambda _: None, summarized=(), cache=contents.Cache())
         return [(path, digest) for path, _, digest in reader.by_path(value)]
 
+    taken, real = [], contents.checksums_of_instances
+    monkeypatch.setattr(contents, "checksums_of_instances", lambda *given: taken.append(real(*given)) or taken[-1])
     short = digests()
+    assert sum(map(bool, taken[0])) > 1000
     monkeypatch.setattr(contents, "checksums_of_instances", lambda *arguments: ())
     assert short == digests()
 

@@ -164,7 +164,7 @@ class TaskObjects:
                 continue
             can_fill = not (is_replaced(node) or node.kind is kinds.REDUCED or node.records) and node.checks
             is_small = can_fill and node.size <= min(SMALL_OBJECT, room[node.is_data]) and not _is_on_device(node)
-            if is_small and node is not self._self and self._has_addresses(node):
+            if is_small and node is not self._self and self._needs_own_init(node):
                 continue  # only this process's `init` can build it
             if node is self._self or is_small:
                 room[node.is_data] -= node.size
@@ -207,8 +207,8 @@ class TaskObjects:
     def _is_of_process(self, value: object) -> bool:
         return value in self.watch.paths or value in self.driver.paths if type(value) is int else is_of_process(value)
 
-    def _has_addresses(self, node: Node) -> bool:
-        """Return whether the keys or elements of a container are ids of objects, or weak references in a set."""
+    def _needs_own_init(self, node: Node) -> bool:
+        """Return whether a container has ids of objects as keys or elements, or is a set of weak references."""
         if isinstance(node.value, set) and any(isinstance(one, weakref.ref) for one in node.value):
             return True
         is_container = isinstance(node.value, dict | set | list)
